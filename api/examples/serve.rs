@@ -18,8 +18,8 @@ use berth_model::token::Joiner;
 use berth_model::view::bounds;
 use berth_model::volume::{DEFAULT_STORE, StorePlace};
 use berth_model::{
-    Bytes, Credential, DatastoreId, Demand, EndpointId, Grant, HostFacts, HostState, MilliCpus,
-    PlacementWish, RequestId, ReservationId,
+    Bytes, ContainerVm, Credential, DatastoreId, Demand, EndpointId, Grant, HostFacts, HostState,
+    MilliCpus, PlacementWish, RequestId, ReservationId,
 };
 use berth_scheduler::{PlaceMode, PlaceRequest, PlaceWish, Request};
 use cell::{Cell, Size, http, node};
@@ -37,11 +37,23 @@ fn main() {
     let size = Size { cpus: memory / 4, memory: Bytes::gib(memory) };
     actix_rt::System::new().block_on(async move {
         let limits = Limits { wait: Duration::from_secs(1), ..Limits::default() };
-        let cell = Cell::start_with(HOSTS, size, limits, &at).await;
+        let cell = Cell::start_with(0, size, limits, &at).await;
+        for number in 1..=HOSTS {
+            cell.join(facts(number, size)).await;
+        }
+        cell.scheduler.watch().wait_for(|fleet| fleet.knows_networks()).await.unwrap();
         furnish(&cell, size).await;
         println!("serving http://{}/v1/openapi.json", cell.api);
         std::future::pending::<()>().await;
     });
+}
+
+/// Of a host that knows networks and migrations.
+fn facts(number: usize, size: Size) -> HostFacts {
+    let mut facts = node::facts(number, size);
+    facts.labels.extend(node::network_labels(number));
+    facts.labels.extend(node::migration_labels());
+    facts
 }
 
 /// What the examples of the document name.
@@ -49,6 +61,7 @@ async fn furnish(cell: &Cell, size: Size) {
     cell.load_busybox().await;
     make_volumes(cell).await;
     schedule(cell).await;
+    let_in(cell).await;
     add_datastores(cell, size).await;
     post(cell, "/v1/clusters", json!({"name": "spare"})).await;
     post(cell, "/v1/endpoints", json!({"name": "spare"})).await;
@@ -82,7 +95,8 @@ async fn furnish(cell: &Cell, size: Size) {
     post(cell, "/v1/tokens", body).await;
     let_join(cell).await;
     hold(cell).await;
-    lose_a_host(cell, size).await;
+    set_moving(cell, size).await;
+    lose_hosts(cell, size).await;
 }
 
 async fn post(cell: &Cell, path: &str, body: Value) {
@@ -115,10 +129,28 @@ async fn schedule(cell: &Cell) {
     }
 }
 
+/// Container networks: `lan`, as the example makes it, and one that is deleted.
+async fn let_in(cell: &Cell) {
+    let range = json!({"range": "10.7.0.128/25", "dns": ["10.7.0.53"]});
+    for (name, subnet, more) in [("lan", 7, range), ("spare-lan", 8, json!({}))] {
+        let mut body = json!({
+            "uplink": "front", "subnet": format!("10.{subnet}.0.0/24"),
+            "gateway": format!("10.{subnet}.0.1"),
+        });
+        for (member, value) in more.as_object().into_iter().flatten() {
+            body[member] = value.clone();
+        }
+        let path = format!("/v1/endpoints/default/container-networks/{name}");
+        let headers = [("content-type", "application/json")];
+        let answer = http::request(cell.api, "PUT", &path, &headers, &body.to_string()).await;
+        assert!(answer.status < 300, "{answer:?}");
+    }
+}
+
 /// `spare`, to be drained: too small for anything to be placed there. And `lost`, whose only host was
 /// given up.
 async fn add_datastores(cell: &Cell, size: Size) {
-    let mut facts = node::facts(HOSTS + 2, size);
+    let mut facts = facts(HOSTS + 2, size);
     let mut spare = facts.datastores[&node::SHARED].clone();
     spare.name = "spare".to_owned();
     spare.class = "spare".to_owned();
@@ -185,11 +217,27 @@ async fn hold(cell: &Cell) {
     assert!(answer.items.iter().all(Result::is_ok), "{answer:?}");
 }
 
-/// One that is known and gone: `lost`.
-async fn lose_a_host(cell: &Cell, size: Size) {
-    let mut facts = node::facts(HOSTS + 1, size);
-    facts.name = "lost".to_owned();
-    join_and_die(cell, facts).await;
+/// `mobile` is to be moved, `moving` is on its way until that is cancelled, and `idle` is to be drained.
+async fn set_moving(cell: &Cell, size: Size) {
+    for (name, command) in [("mobile", vec!["sleep"]), ("moving", vec!["sleep", node::RESTLESS])] {
+        let body = json!({
+            "image": "busybox", "name": name, "command": command, "start": true,
+            "demand": {"cpu_millis": 100, "memory_bytes": 64 << 20},
+        });
+        post(cell, "/v1/container-vms?wait=true", body).await;
+        let runs = |vm: &ContainerVm| vm.name == name && vm.state.name() == "running";
+        cell.scheduler.watch().wait_for(|fleet| fleet.containers().any(runs)).await.unwrap();
+    }
+    post(cell, "/v1/container-vms/moving/migrate", json!({})).await;
+    cell.join(HostFacts { name: "idle".to_owned(), ..facts(HOSTS + 5, size) }).await;
+}
+
+/// Two that are known and gone: `lost` is to be forgotten, `dead` to be fenced.
+async fn lose_hosts(cell: &Cell, size: Size) {
+    let lose = |name: &str, number| {
+        join_and_die(cell, HostFacts { name: name.to_owned(), ..facts(number, size) })
+    };
+    tokio::join!(lose("lost", HOSTS + 1), lose("dead", HOSTS + 4));
 }
 
 /// Returns once the cell calls it silent.

@@ -1,9 +1,5 @@
 //! Who may ask the APIs for what: tokens, certificates, nobody. On a scheduler in this process.
 
-#![allow(clippy::unwrap_used, reason = "what goes wrong here fails the test")]
-
-mod cell;
-
 use berth_api::{Listener, Serving, placement};
 use berth_client::view::{CertifiedRole, GrantView, JoinRequest, RevocationRequest, TokenRequest};
 use berth_client::{Client, ClientError, ListQuery, Security, WriteOptions};
@@ -13,10 +9,11 @@ use berth_model::volume::{DEFAULT_STORE, StorePlace};
 use berth_model::{Access, Credential, DatastoreId};
 use berth_wire::pki;
 use berth_wire::tls::{Identity, Pin, Role, Tls, Trust};
-use cell::volumes::Trouble;
-use cell::{Cell, SMALL, http, node, with_cell};
 use futures_util::StreamExt as _;
 use serde_json::{Value, json};
+
+use crate::cell::volumes::Trouble;
+use crate::cell::{Cell, SMALL, http, node, with_cell};
 
 /// Makes a token as the local user, and answers its secret.
 async fn token(cell: &Cell, name: &str, role: &str, endpoint: Option<&str>) -> String {

@@ -1,15 +1,12 @@
 //! Every operation of the API document, with good and with bad input: what comes back must be what the
 //! document says, and what is not served must say so.
 
-#![allow(clippy::unwrap_used, reason = "what goes wrong here fails the test")]
-
-mod cell;
-mod schema;
-
 use berth_model::volume::{DEFAULT_STORE, StorePlace};
-use cell::{Cell, http, node, with_cell};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
+
+use crate::cell::{Cell, http, node, with_cell, with_networks};
+use crate::schema;
 
 /// One call: its operation in the document, where it goes, what it carries, and what must come back.
 type Call = (&'static str, &'static str, &'static str, u16);
@@ -56,6 +53,17 @@ const CALLS: &[Call] = &[
     ("GET /networks", "/networks", "", 200),
     ("GET /networks/{id}", "/networks/bridge", "", 200),
     ("GET /networks/{id}", "/networks/nope", "", 404),
+    ("POST /networks/create", "/networks/create", r#"{"Name":"web"}"#, 201),
+    ("POST /networks/create", "/networks/create", r#"{"Name":"web"}"#, 409),
+    ("POST /networks/{id}/connect", "/networks/web/connect", r#"{"Container":"up"}"#, 200),
+    ("POST /networks/{id}/connect", "/networks/web/connect", r#"{"Container":"up"}"#, 403),
+    ("GET /networks/{id}", "/networks/web", "", 200),
+    ("GET /containers/{id}/json", "/containers/up/json", "", 200),
+    ("POST /networks/{id}/disconnect", "/networks/web/disconnect", r#"{"Container":"up"}"#, 200),
+    ("POST /networks/{id}/disconnect", "/networks/web/disconnect", r#"{"Container":"up"}"#, 403),
+    ("DELETE /networks/{id}", "/networks/web", "", 204),
+    ("DELETE /networks/{id}", "/networks/web", "", 404),
+    ("POST /networks/create", "/networks/create", r#"{"Name":"idle"}"#, 201),
     ("POST /networks/prune", "/networks/prune", "", 200),
     ("GET /volumes", "/volumes", "", 200),
     ("POST /volumes/create", "/volumes/create", r#"{"Name":"data"}"#, 201),
@@ -161,6 +169,12 @@ const WRONG_VALUES: &[Call] = &[
     ("GET /networks", "/networks?BAD", "", 400),
     ("GET /networks/{id}", "/networks/bridge?scope=frob", "", 404),
     ("POST /networks/prune", "/networks/prune?BAD", "", 400),
+    ("POST /networks/create", "/networks/create", "{", 400),
+    ("POST /networks/create", "/networks/create", r#"{"Name":"bridge"}"#, 403),
+    ("POST /networks/{id}/connect", "/networks/bridge/connect", "{", 400),
+    ("POST /networks/{id}/connect", "/networks/bridge/connect", r#"{"Container":"nope"}"#, 404),
+    ("POST /networks/{id}/disconnect", "/networks/bridge/disconnect", "{", 400),
+    ("DELETE /networks/{id}", "/networks/bridge", "", 403),
     ("GET /volumes", "/volumes?BAD", "", 400),
     ("POST /volumes/create", "/volumes/create", "{", 400),
     ("POST /volumes/prune", "/volumes/prune?BAD", "", 400),
@@ -302,6 +316,7 @@ fn much() -> Value {
         "NanoCpus": 1_500_000_000,
         "OomScoreAdj": 5,
         "PidsLimit": 50,
+        "PortBindings": {"80/tcp": [{"HostIp": "", "HostPort": "8080"}]},
         "RestartPolicy": {"Name": "on-failure", "MaximumRetryCount": 3},
         "SecurityOpt": ["no-new-privileges"],
         "ShmSize": 1 << 20,
@@ -341,12 +356,12 @@ async fn check(cell: &Cell, calls: &[Call]) {
 
 #[test]
 fn every_answer_is_as_the_api_document_says() {
-    with_cell(1, |cell| async move { check(&cell, CALLS).await });
+    with_networks(1, |cell| async move { check(&cell, CALLS).await });
 }
 
 #[test]
 fn a_wrong_value_is_refused_with_a_message() {
-    with_cell(1, |cell| async move { check(&cell, WRONG_VALUES).await });
+    with_networks(1, |cell| async move { check(&cell, WRONG_VALUES).await });
 }
 
 /// These take no input that could be wrong.
@@ -385,9 +400,11 @@ fn every_operation_of_the_document_is_called_above_or_refused_by_name() {
                     continue;
                 }
                 let path = path.replace("{id}", "some").replace("{name}", "some");
-                let call = (&*operation, &*path, "{}", 501);
+                // Nobody here is part of a swarm, as the engine says it.
+                let code = if operation == "POST /swarm/leave" { 503 } else { 501 };
+                let call = (&*operation, &*path, "{}", code);
                 let answer = ask(&cell, &call).await;
-                let is_refused = answer.status == 501 && !answer.message().is_empty();
+                let is_refused = answer.status == code && !answer.message().is_empty();
                 assert!(is_refused, "{operation}: {answer:?}");
             }
         }

@@ -1,9 +1,5 @@
 //! A replica that has lost the others, over HTTP.
 
-#![allow(clippy::unwrap_used, reason = "what goes wrong here fails the test")]
-
-mod cell;
-
 use berth_api::placement::{self, Limits};
 use berth_api::{Listener, Serving, docker};
 use berth_metrics::Registry;
@@ -14,9 +10,10 @@ use berth_model::endpoint::EndpointDefaults;
 use berth_scheduler::{BootstrapOptions, Options, Scheduler};
 use berth_wire::pki::Authority;
 use berth_wire::tls::Role;
-use cell::{PATIENCE, free_address, http, identity};
 use std::collections::BTreeMap;
 use std::time::Duration;
+
+use crate::cell::{PATIENCE, free_address, http, identity};
 
 /// Two replicas, of which neither can do without the other. The first serves both APIs.
 struct Pair {

@@ -1,13 +1,10 @@
 //! What the engine promises over the life of a container: restart policies, health checks, events,
 //! updates. On a scheduler and nodes in this process.
 
-#![allow(clippy::unwrap_used, reason = "what goes wrong here fails the test")]
-
-mod cell;
-
 use berth_model::ContainerVm;
-use cell::{Cell, http, with_cell};
 use serde_json::{Value, json};
+
+use crate::cell::{Cell, http, with_cell};
 
 /// Waits until the container is as `wanted`, then inspects it.
 async fn settled(cell: &Cell, name: &str, wanted: impl Fn(&ContainerVm) -> bool) -> Value {
@@ -142,6 +139,12 @@ fn an_update_shows_and_prune_takes_what_is_down() {
         let host = &shown["HostConfig"];
         assert_eq!((&host["NanoCpus"], &host["PidsLimit"]), (&json!(500_000_000), &json!(50)));
         assert_eq!(host["CpuShares"], 512);
+        for (shares, warning) in [(2, "CpuShares 2 count as 10"), (3, "CpuShares 3 count as 10")] {
+            let done = update(json!({"CpuShares": shares})).await.json();
+            assert!(done["Warnings"][0].as_str().unwrap().starts_with(warning), "{done}");
+            let shown = cell.get("/containers/up/json").await.json();
+            assert_eq!(shown["HostConfig"]["CpuShares"], shares);
+        }
         let large = update(json!({"Memory": 64_u64 << 30})).await;
         assert!(large.message().contains("stop it first"), "{large:?}");
         let reserved = update(json!({"MemoryReservation": 8 << 20})).await;

@@ -1,16 +1,13 @@
 //! A scheduler whose disk is nearly full, over HTTP: what is new waits, the rest goes on.
 
-#![allow(clippy::unwrap_used, reason = "what goes wrong here fails the test")]
-
-mod cell;
-
 use berth_api::placement::Limits;
 use berth_scheduler::SpaceOptions;
-use cell::{Cell, PATIENCE, SMALL, http};
 use serde_json::{Value, json};
 use std::io;
 use std::path::Path;
 use std::time::Duration;
+
+use crate::cell::{Cell, PATIENCE, SMALL, http};
 
 /// The replica's directory says itself how much is free.
 fn told(directory: &Path) -> io::Result<u64> {

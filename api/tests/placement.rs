@@ -1,13 +1,11 @@
 //! The placement API over HTTP, on a scheduler and nodes in this process.
 
-#![allow(clippy::unwrap_used, reason = "what goes wrong here fails the test")]
-
-mod cell;
-
 use berth_model::DatastoreId;
 use berth_model::view::{ContainerVmView, ListView, ProblemView};
-use cell::{http, with_cell};
 use serde_json::json;
+
+use crate::cell;
+use crate::cell::{http, with_cell};
 
 fn problem(answer: &http::Answer) -> ProblemView {
     assert_eq!(answer.header("content-type"), Some("application/problem+json"), "{answer:?}");

@@ -1,9 +1,5 @@
 //! Jobs of volumes, from the wish to what the fleet records, whoever fails meanwhile.
 
-#![allow(clippy::unwrap_used, reason = "what goes wrong here fails the test")]
-
-mod cell;
-
 use berth_api::{Listener, docker};
 use berth_metrics::Registry;
 use berth_metrics::api::ApiMetrics;
@@ -18,10 +14,11 @@ use berth_model::{
 use berth_scheduler::{BootstrapOptions, Options, Request, Scheduler};
 use berth_wire::pki::Authority;
 use berth_wire::tls::Role;
-use cell::node::{self, Node, Played};
-use cell::volumes::Trouble;
-use cell::{PATIENCE, SMALL, free_address, identity, with_cell};
 use std::collections::BTreeMap;
+
+use crate::cell::node::{self, Node, Played};
+use crate::cell::volumes::Trouble;
+use crate::cell::{PATIENCE, SMALL, free_address, identity, with_cell};
 
 const VOLUME: VolumeId = VolumeId::from_bytes([7; 16]);
 

@@ -47,6 +47,8 @@ enum Verb {
     Start(verbs::change::StartArguments),
     Stop(verbs::change::StopArguments),
     Delete(verbs::change::DeleteArguments),
+    Migrate(verbs::mobility::Arguments),
+    Balance(verbs::mobility::balance::Arguments),
     Place(Box<verbs::place::Arguments>),
     Release(verbs::place::ReleaseArguments),
     Extend(verbs::place::ExtendArguments),
@@ -57,6 +59,14 @@ enum Verb {
     Policy {
         #[command(subcommand)]
         verb: verbs::policy::Verb,
+    },
+    Ha {
+        #[command(subcommand)]
+        verb: verbs::ha::Verb,
+    },
+    Incident {
+        #[command(subcommand)]
+        verb: verbs::incident::Verb,
     },
     Capacity(Box<verbs::ask::CapacityArguments>),
     WhatIf {
@@ -90,6 +100,10 @@ enum Verb {
     VolumeStore {
         #[command(subcommand)]
         verb: verbs::volume::stores::Verb,
+    },
+    Network {
+        #[command(subcommand)]
+        verb: verbs::network::Verb,
     },
     /// Change endpoints and their quotas; `berth get endpoints` shows them.
     Endpoint {
@@ -196,11 +210,15 @@ fn run(arguments: Arguments) -> Result<()> {
         Verb::Start(arguments) => verb(start_logging("warn"), verbs::change::start(arguments)),
         Verb::Stop(arguments) => verb(start_logging("warn"), verbs::change::stop(arguments)),
         Verb::Delete(arguments) => verb(start_logging("warn"), verbs::change::delete(arguments)),
+        Verb::Migrate(asked) => verb(start_logging("warn"), verbs::mobility::migrate(asked)),
+        Verb::Balance(asked) => verb(start_logging("warn"), verbs::mobility::balance::run(asked)),
         Verb::Place(arguments) => verb(start_logging("warn"), verbs::place::run(*arguments)),
         Verb::Release(arguments) => verb(start_logging("warn"), verbs::place::release(arguments)),
         Verb::Extend(arguments) => verb(start_logging("warn"), verbs::place::extend(arguments)),
         Verb::Rule { verb: rule } => verb(start_logging("warn"), verbs::rule::run(rule)),
         Verb::Policy { verb: policy } => verb(start_logging("warn"), verbs::policy::run(policy)),
+        Verb::Ha { verb: ha } => verb(start_logging("warn"), verbs::ha::run(ha)),
+        Verb::Incident { verb: asked } => verb(start_logging("warn"), verbs::incident::run(asked)),
         Verb::Capacity(arguments) => verb(start_logging("warn"), verbs::ask::capacity(*arguments)),
         Verb::WhatIf { question } => verb(start_logging("warn"), verbs::ask::what_if(question)),
         Verb::Events(arguments) => verb(start_logging("warn"), verbs::events::run(arguments)),
@@ -226,6 +244,9 @@ fn run(arguments: Arguments) -> Result<()> {
         Verb::Volume { verb: volume } => verb(start_logging("warn"), verbs::volume::run(volume)),
         Verb::VolumeStore { verb: store } => {
             verb(start_logging("warn"), verbs::volume::stores::run(store))
+        }
+        Verb::Network { verb: network } => {
+            verb(start_logging("warn"), verbs::network::run(network))
         }
         Verb::Endpoint { verb: endpoint } => {
             verb(start_logging("warn"), verbs::operate::endpoint(endpoint))

@@ -15,10 +15,13 @@
 
 mod access;
 mod answer;
+mod availability;
 mod backup;
 mod calls;
 mod error;
 mod events;
+mod migrations;
+mod networks;
 mod options;
 mod placing;
 mod replicas;

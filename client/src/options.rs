@@ -58,13 +58,13 @@ impl WriteOptions {
 pub struct ListQuery {
     /// `name` or `name=value`; all must be there.
     pub labels: Vec<String>,
-    /// Of this endpoint only; of container VMs, images, placements, rules and volumes.
+    /// Of this endpoint only; of container VMs, images, migrations, placements, rules and volumes.
     pub endpoint: Option<String>,
-    /// On this host only; of container VMs, placements, datastores and networks.
+    /// On this host only; of container VMs, placements, datastores, networks, incidents, migrations.
     pub host: Option<String>,
-    /// Of this cluster only; of hosts, container VMs and placements.
+    /// Of this cluster only; of hosts, container VMs, placements, incidents and migrations.
     pub cluster: Option<String>,
-    /// In this state only; of hosts and container VMs.
+    /// In this state only; of hosts, container VMs, incidents and migrations.
     pub state: Option<String>,
     /// Members to show, with dots between levels; all if there are none. The client's types demand
     /// most members, so this is for what reads JSON itself.

@@ -30,6 +30,7 @@ pub fn boot() -> Result<Machine, Trouble> {
     let signals = calls::child_signals().during(|| "open a signal descriptor")?;
     let mut uevents = Uevents::open()?;
     load_modules()?;
+    report_smaller_blocks();
     // Out of memory inside the container must never end the agent, and with it the VM.
     fs::write("/proc/self/oom_score_adj", "-1000")
         .during(|| "protect the agent from the OOM killer")?;
@@ -52,6 +53,21 @@ fn mount_kernel_file_systems() -> Result<(), Trouble> {
         mount(kind, target, kind, flags, data).during(|| format!("mount {target}"))?;
     }
     Ok(())
+}
+
+/// The kernel names free memory to the host only while 32 blocks of it are free. Of its usual 2 MiB the smallest
+/// machines never have so many; larger ones keep that size, which leaves the host's huge pages whole.
+fn report_smaller_blocks() {
+    const SMALL_MACHINE: u64 = 128 << 20;
+    const ORDER: &str = "/sys/module/page_reporting/parameters/page_reporting_order";
+    /// Blocks of 2^6 pages, 256 KiB.
+    const SMALL_BLOCKS: &str = "6";
+    let memory = rustix::system::sysinfo();
+    if memory.totalram.saturating_mul(memory.mem_unit.into()) <= SMALL_MACHINE
+        && let Err(error) = fs::write(ORDER, SMALL_BLOCKS)
+    {
+        say(&format!("memory that is freed may not go back to the host: {ORDER}: {error}"));
+    }
 }
 
 /// Loads the modules and frees the memory of their files.

@@ -1,7 +1,10 @@
-//! The few system calls that rustix does not wrap. All `unsafe` of the agent is in this file.
+//! The few system calls that rustix does not wrap. All `unsafe` of the agent is in this file, and
+//! in [`interfaces`].
 //!
 //! The agent has one thread; where that matters, it is said.
 #![expect(unsafe_code, reason = "PID 1 needs calls that no crate wraps; each says why it is sound")]
+
+pub mod interfaces;
 
 use rustix::fd::{AsFd, AsRawFd as _, FromRawFd as _, OwnedFd, RawFd};
 use std::ffi::{CString, c_int, c_ulong};
@@ -246,90 +249,6 @@ pub fn terminal_number(master: &impl AsFd) -> Result<u32> {
     // SAFETY: the kernel writes one unsigned int.
     check(unsafe { libc::ioctl(master.as_fd().as_raw_fd(), libc::TIOCGPTN, &mut number) })?;
     Ok(number)
-}
-
-/// An argument of a network interface call: `struct ifreq`.
-#[repr(C)]
-pub struct InterfaceRequest {
-    name: [u8; 16],
-    value: [u8; 24],
-}
-
-impl InterfaceRequest {
-    /// With the name and the union zeroed. `None` if the name is too long.
-    pub fn new(interface: &str) -> Option<InterfaceRequest> {
-        let mut request = InterfaceRequest { name: [0; 16], value: [0; 24] };
-        let name = interface.as_bytes();
-        if name.len() > 15 {
-            return None;
-        }
-        request.name[..name.len()].copy_from_slice(name);
-        Some(request)
-    }
-
-    /// With an IPv4 socket address in the union.
-    pub fn address(mut self, address: std::net::Ipv4Addr) -> InterfaceRequest {
-        self.value[..16].copy_from_slice(&socket_address(address));
-        self
-    }
-
-    /// With an Ethernet address in the union.
-    pub fn hardware_address(mut self, address: [u8; 6]) -> InterfaceRequest {
-        self.value[..2].copy_from_slice(&libc::ARPHRD_ETHER.to_ne_bytes());
-        self.value[2..8].copy_from_slice(&address);
-        self
-    }
-
-    /// With a number in the union: flags or MTU.
-    pub fn number(mut self, number: u32) -> InterfaceRequest {
-        self.value[..4].copy_from_slice(&number.to_ne_bytes());
-        self
-    }
-}
-
-/// Sets something of an interface.
-pub fn set_interface(socket: &impl AsFd, call: c_ulong, request: &InterfaceRequest) -> Result<()> {
-    // SAFETY: the calls that set something read a whole `struct ifreq`, which is 40 bytes on 64-bit
-    // Linux.
-    check(unsafe { libc::ioctl(socket.as_fd().as_raw_fd(), call, request) }).map(drop)
-}
-
-/// Adds a default route over `gateway`.
-pub fn add_default_route(socket: &impl AsFd, gateway: std::net::Ipv4Addr) -> Result<()> {
-    /// `struct rtentry` of 64-bit Linux.
-    #[repr(C)]
-    struct Route {
-        pad1: c_ulong,
-        destination: [u8; 16],
-        gateway: [u8; 16],
-        mask: [u8; 16],
-        flags: u16,
-        rest: [u64; 8],
-    }
-    const UP: u16 = 1;
-    const GATEWAY: u16 = 2;
-    let any = socket_address(std::net::Ipv4Addr::UNSPECIFIED);
-    let route = Route {
-        pad1: 0,
-        destination: any,
-        gateway: socket_address(gateway),
-        mask: any,
-        flags: UP | GATEWAY,
-        rest: [0; 8],
-    };
-    const { assert!(size_of::<Route>() == 128 && std::mem::offset_of!(Route, rest) == 64) };
-    // SAFETY: the kernel reads a `struct rtentry` of 120 bytes; the fields behind the flags are
-    // zero, the device pointer among them.
-    check(unsafe { libc::ioctl(socket.as_fd().as_raw_fd(), libc::SIOCADDRT as c_ulong, &route) })
-        .map(drop)
-}
-
-/// A `struct sockaddr_in` without a port.
-fn socket_address(address: std::net::Ipv4Addr) -> [u8; 16] {
-    let mut bytes = [0; 16];
-    bytes[..2].copy_from_slice(&(libc::AF_INET as u16).to_ne_bytes());
-    bytes[4..8].copy_from_slice(&address.octets());
-    bytes
 }
 
 /// Loads a filter over device accesses and attaches it to a cgroup.

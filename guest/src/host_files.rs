@@ -3,24 +3,69 @@
 
 use crate::root::HOST_FILES;
 use crate::trouble::{Trouble, While as _};
-use berth_model::guest::GuestSpec;
+use berth_model::guest::{GuestNics, GuestSpec};
 use std::fmt::Write as _;
 use std::fs;
 
 /// Names below /etc.
-pub const NAMES: [&str; 3] = ["hostname", "hosts", "resolv.conf"];
+pub const NAMES: [&str; 3] = ["hostname", HOSTS, RESOLVER];
+const HOSTS: &str = "hosts";
+const RESOLVER: &str = "resolv.conf";
 
-/// Writes the files where [`crate::container`] mounts them from.
-pub fn write(spec: &GuestSpec) -> Result<(), Trouble> {
-    let contents = [format!("{}\n", spec.hostname), hosts(spec), resolver(spec)];
-    for (name, content) in NAMES.iter().zip(contents) {
-        let path = format!("{HOST_FILES}/{name}");
-        fs::write(&path, content).during(|| format!("write {path}"))?;
+/// What was written last of files that change with the container's networks.
+pub struct HostFiles {
+    /// What the container calls itself, as /etc/hosts has it.
+    names: String,
+    /// The lines before those of its own addresses.
+    others: String,
+    hosts: String,
+    resolver: String,
+}
+
+impl HostFiles {
+    /// Writes the files where [`crate::container`] mounts them from.
+    pub fn write(spec: &GuestSpec, nics: Option<&GuestNics>) -> Result<HostFiles, Trouble> {
+        let names = if spec.domain_name.is_empty() {
+            spec.hostname.clone()
+        } else {
+            format!("{}.{} {}", spec.hostname, spec.domain_name, spec.hostname)
+        };
+        let others = others(&spec.extra_hosts);
+        let hosts = nics.map_or_else(|| others.clone(), |nics| hosts(&others, &names, nics));
+        let resolver = nics.map(resolver).unwrap_or_default();
+        write("hostname", &format!("{}\n", spec.hostname))?;
+        write(HOSTS, &hosts)?;
+        write(RESOLVER, &resolver)?;
+        Ok(HostFiles { names, others, hosts, resolver })
+    }
+
+    /// The container has other NICs.
+    pub fn follow(&mut self, nics: &GuestNics) -> Result<(), Trouble> {
+        let hosts = hosts(&self.others, &self.names, nics);
+        rewrite(HOSTS, &mut self.hosts, hosts)?;
+        rewrite(RESOLVER, &mut self.resolver, resolver(nics))
+    }
+}
+
+/// In place, for it is mounted. What the container wrote there itself stays.
+fn rewrite(name: &str, known: &mut String, now: String) -> Result<(), Trouble> {
+    let path = format!("{HOST_FILES}/{name}");
+    // It may have made it larger than this agent could hold.
+    let is_as_long = fs::metadata(&path).is_ok_and(|there| there.len() == known.len() as u64);
+    let is_ours = || fs::read(&path).is_ok_and(|there| there == known.as_bytes());
+    if *known != now && is_as_long && is_ours() {
+        write(name, &now)?;
+        *known = now;
     }
     Ok(())
 }
 
-fn hosts(spec: &GuestSpec) -> String {
+fn write(name: &str, content: &str) -> Result<(), Trouble> {
+    let path = format!("{HOST_FILES}/{name}");
+    fs::write(&path, content).during(|| format!("write {path}"))
+}
+
+fn others(extra_hosts: &[(String, String)]) -> String {
     let mut text = String::from(
         "127.0.0.1\tlocalhost\n\
          ::1\tlocalhost ip6-localhost ip6-loopback\n\
@@ -29,31 +74,33 @@ fn hosts(spec: &GuestSpec) -> String {
          ff02::1\tip6-allnodes\n\
          ff02::2\tip6-allrouters\n",
     );
-    for (name, address) in &spec.extra_hosts {
+    for (name, address) in extra_hosts {
         let _never_fails = writeln!(text, "{address}\t{name}");
-    }
-    if let Some(network) = &spec.network {
-        let _never_fails = if spec.domain_name.is_empty() {
-            writeln!(text, "{}\t{}", network.address, spec.hostname)
-        } else {
-            let full = format!("{}.{}", spec.hostname, spec.domain_name);
-            writeln!(text, "{}\t{full} {}", network.address, spec.hostname)
-        };
     }
     text
 }
 
-fn resolver(spec: &GuestSpec) -> String {
+fn hosts(others: &str, names: &str, nics: &GuestNics) -> String {
+    let mut text = others.to_owned();
+    for nic in &nics.nics {
+        let _never_fails = writeln!(text, "{}\t{names}", nic.address);
+        if let Some((address, _)) = nic.address6 {
+            let _never_fails = writeln!(text, "{address}\t{names}");
+        }
+    }
+    text
+}
+
+fn resolver(nics: &GuestNics) -> String {
     let mut text = String::new();
-    let Some(network) = &spec.network else { return text };
-    for server in &network.dns {
+    for server in &nics.dns {
         let _never_fails = writeln!(text, "nameserver {server}");
     }
-    if !network.dns_search.is_empty() {
-        let _never_fails = writeln!(text, "search {}", network.dns_search.join(" "));
+    if !nics.dns_search.is_empty() {
+        let _never_fails = writeln!(text, "search {}", nics.dns_search.join(" "));
     }
-    if !network.dns_options.is_empty() {
-        let _never_fails = writeln!(text, "options {}", network.dns_options.join(" "));
+    if !nics.dns_options.is_empty() {
+        let _never_fails = writeln!(text, "options {}", nics.dns_options.join(" "));
     }
     text
 }

@@ -23,6 +23,7 @@ mod environment;
 mod errand;
 mod health;
 mod host_files;
+mod lease;
 mod network;
 mod output;
 mod power;

@@ -1,55 +1,328 @@
-//! The guest's network: loopback, and one interface with a fixed IPv4 address.
+//! The guest's network: loopback, and interfaces with addresses that the node says.
+//!
+//! A machine has one network device, `eth0`. Further NICs are VLANs on it, by tags that the host's switch knows:
+//! so they come and go while the container runs, and nothing is plugged. The container shares the agent's
+//! network namespace, and one with the right to may have changed what is found here.
 
-use crate::calls::{self, InterfaceRequest};
+use crate::calls::interfaces::{self as calls, InterfaceRequest};
+use crate::clock;
 use crate::devices::{self, Uevents};
+use crate::lease::{Fate, Renewal};
+use crate::power::say;
 use crate::trouble::{Trouble, While as _};
-use berth_model::guest::{GuestNetwork, NOBODYS_MAC};
+use berth_model::guest::{GuestNetwork, GuestNic, GuestNics, NOBODYS_MAC};
 use rustix::fd::OwnedFd;
-use rustix::net::{AddressFamily, SocketFlags, SocketType, socket_with};
+use rustix::net::{AddressFamily, SocketFlags, SocketType, netdevice, socket_with};
+use smoltcp::wire::{
+    ArpOperation, ArpPacket, ArpRepr, ETHERNET_HEADER_LEN, EthernetAddress, EthernetFrame,
+    EthernetProtocol,
+};
+use std::collections::BTreeMap;
 use std::ffi::c_ulong;
 use std::fs;
 use std::net::Ipv4Addr;
 
 const UP: u32 = libc::IFF_UP as u32;
+const SIOCSIFNAME: c_ulong = 0x8923;
 
-/// Brings the interfaces up. Returns the name of the one towards the network.
-pub fn set_up(
-    network: Option<&GuestNetwork>,
-    uevents: &mut Uevents,
-) -> Result<Option<String>, Trouble> {
-    let flags = SocketFlags::CLOEXEC;
-    let socket = socket_with(AddressFamily::INET, SocketType::DGRAM, flags, None)
-        .during(|| "open a socket to set up the network")?;
-    set(&socket, "lo", libc::SIOCSIFFLAGS as c_ulong, "up", |request| request.number(UP))?;
-    as_docker_has_it();
-    let Some(network) = network else { return Ok(None) };
-    let interface = devices::interface(&[network.mac, NOBODYS_MAC], uevents)?;
-    let call = libc::SIOCSIFHWADDR as c_ulong;
-    set(&socket, &interface, call, "MAC", |request| request.hardware_address(network.mac))?;
-    // Without an IPv6 address there is none to find by router advertisement either, as with Docker.
-    write_if_there(&format!("/proc/sys/net/ipv6/conf/{interface}/disable_ipv6"), "1");
-    if network.mtu != 0 {
-        let call = libc::SIOCSIFMTU as c_ulong;
-        set(&socket, &interface, call, "MTU", |request| request.number(network.mtu))?;
-    }
-    let call = libc::SIOCSIFADDR as c_ulong;
-    set(&socket, &interface, call, "address", |request| request.address(network.address))?;
-    let call = libc::SIOCSIFNETMASK as c_ulong;
-    set(&socket, &interface, call, "netmask", |request| request.address(mask(network.prefix)))?;
-    let call = libc::SIOCSIFFLAGS as c_ulong;
-    set(&socket, &interface, call, "up", |request| request.number(UP))?;
-    if let Some(gateway) = network.gateway {
-        calls::add_default_route(&socket, gateway)
-            .during(|| format!("add the route over {gateway}"))?;
-    }
-    Ok(Some(interface))
+/// Those towards networks, as they were set up last.
+#[derive(Default)]
+pub struct Interfaces {
+    /// The machine's network device, once it was asked for.
+    device: Option<String>,
+    nics: Vec<GuestNic>,
+    /// Of addresses that are lent, by slot.
+    renewals: BTreeMap<u8, Renewal>,
 }
 
-/// Undoes what [`set_up`] did to an interface: it has no route any more, and takes a new address.
-pub fn take_down(interface: &str) -> Result<(), Trouble> {
-    let socket = socket_with(AddressFamily::INET, SocketType::DGRAM, SocketFlags::CLOEXEC, None)
-        .during(|| "open a socket to take down the network")?;
-    set(&socket, interface, libc::SIOCSIFFLAGS as c_ulong, "down", |request| request.number(0))
+/// Brings the loopback interface up.
+pub fn begin() -> Result<(), Trouble> {
+    set(&socket()?, "lo", libc::SIOCSIFFLAGS as c_ulong, "up", |request| request.number(UP))?;
+    as_docker_has_it();
+    Ok(())
+}
+
+/// The one NIC of a machine that is on no network.
+pub fn only(network: &GuestNetwork) -> GuestNics {
+    let &GuestNetwork { mac, address, prefix, gateway, mtu, .. } = network;
+    let mtu = u16::try_from(mtu).unwrap_or(0);
+    GuestNics {
+        nics: vec![GuestNic {
+            slot: 0,
+            mac,
+            address,
+            prefix,
+            mtu,
+            gateway,
+            address6: None,
+            gateway6: None,
+            lease: None,
+        }],
+        dns: network.dns.clone(),
+        dns_search: network.dns_search.clone(),
+        dns_options: network.dns_options.clone(),
+    }
+}
+
+impl Interfaces {
+    /// The device, which all frames go through, whatever NIC they are of.
+    pub fn device(&self) -> Option<&str> {
+        self.device.as_deref()
+    }
+
+    pub fn slots(&self) -> Vec<u8> {
+        self.nics.iter().map(|nic| nic.slot).collect()
+    }
+
+    /// There are these from now on, and no others. What stays as it is goes on undisturbed.
+    pub fn follow(&mut self, wanted: &[GuestNic], uevents: &mut Uevents) -> Result<(), Trouble> {
+        let socket = socket()?;
+        let device = match &self.device {
+            Some(device) => device.clone(),
+            None => self.device.insert(find(&socket, wanted, uevents)?).clone(),
+        };
+        let (before, after) = (way_out(&self.nics), way_out(wanted));
+        if before != after {
+            if let Some(nic) = before {
+                // It may be gone already.
+                let _ = remove_routes(&socket, &device, &nic);
+            }
+            self.nics.iter_mut().for_each(|nic| *nic = without_route(nic));
+        }
+        let stays = |nic: &GuestNic| wanted.iter().any(|other| is_same(nic, other));
+        for gone in self.nics.extract_if(.., |nic| !stays(nic)) {
+            if let Err(trouble) = remove(&socket, &device, gone.slot) {
+                say(&trouble.text());
+            }
+        }
+        let mtu = device_mtu(wanted);
+        if mtu != 0 {
+            set_mtu(&socket, &device, mtu)?;
+        }
+        for nic in wanted {
+            if !self.nics.iter().any(|known| is_same(known, nic)) {
+                add(&socket, &device, &GuestNic { mtu: nic.mtu.min(mtu), ..*nic })?;
+                self.nics.push(without_route(nic));
+            }
+        }
+        if let Some(nic) = after.filter(|_| before != after) {
+            add_routes(&socket, &device, &nic)?;
+        }
+        self.nics = wanted.to_vec();
+        self.follow_leases(&device);
+        Ok(())
+    }
+
+    fn follow_leases(&mut self, device: &str) {
+        let nics = &self.nics;
+        let stays = |slot: u8, renewal: &Renewal| {
+            nics.iter().any(|nic| nic.slot == slot && renewal.is_of(nic))
+        };
+        self.renewals.retain(|slot, renewal| stays(*slot, renewal));
+        for nic in nics {
+            if !self.renewals.contains_key(&nic.slot)
+                && let Some(renewal) =
+                    Renewal::new(nic, &name(device, nic.slot), clock::uptime_ns())
+            {
+                self.renewals.insert(nic.slot, renewal);
+            }
+        }
+    }
+
+    /// When a lent address is to be seen to.
+    pub fn deadline(&self) -> Option<u64> {
+        self.renewals.values().filter_map(Renewal::due).min()
+    }
+
+    /// Whether one was. One that nobody lends any more is taken from its interface.
+    pub fn renew(&mut self) -> bool {
+        let now = clock::uptime_ns();
+        let is_due = |renewal: &Renewal| renewal.due().is_some_and(|due| now >= due);
+        let mut has_renewed = false;
+        for (slot, renewal) in self.renewals.iter_mut().filter(|(_, renewal)| is_due(renewal)) {
+            has_renewed = true;
+            let outcome = renewal.go_on(now).and_then(|fate| match fate {
+                Fate::Held => Ok(()),
+                Fate::Over => {
+                    let interface = name(self.device.as_deref().unwrap_or_default(), *slot);
+                    say(&format!("address of {interface} is not lent any more"));
+                    take_address(&socket()?, &interface)
+                }
+            });
+            if let Err(trouble) = outcome {
+                say(&trouble.text());
+            }
+        }
+        has_renewed
+    }
+
+    /// Leaves the device to whoever sets it up next: down, and without an address.
+    pub fn take_down(&mut self) -> Result<(), Trouble> {
+        let Some(device) = std::mem::take(self).device else { return Ok(()) };
+        let socket = socket()?;
+        remove(&socket, &device, 0)?;
+        set(&socket, &device, libc::SIOCSIFFLAGS as c_ulong, "down", |request| request.number(0))
+    }
+}
+
+/// Finds the device and brings it up, for VLANs cannot be up without it.
+fn find(socket: &OwnedFd, wanted: &[GuestNic], uevents: &mut Uevents) -> Result<String, Trouble> {
+    let own = wanted.iter().find(|nic| nic.slot == 0).map(|nic| nic.mac);
+    let macs: Vec<[u8; 6]> = own.into_iter().chain([NOBODYS_MAC]).collect();
+    let device = devices::interface(&macs, uevents)?;
+    without_ipv6(&device);
+    set(socket, &device, libc::SIOCSIFFLAGS as c_ulong, "up", |request| request.number(UP))?;
+    Ok(device)
+}
+
+/// The NIC of the default routes.
+fn way_out(nics: &[GuestNic]) -> Option<GuestNic> {
+    let found = nics.iter().find(|nic| nic.gateway.is_some() || nic.gateway6.is_some());
+    found.map(|nic| GuestNic { lease: None, ..*nic })
+}
+
+fn without_route(nic: &GuestNic) -> GuestNic {
+    GuestNic { gateway: None, gateway6: None, ..*nic }
+}
+
+/// But for the route, which is no matter of the interface, and for how long it has its address.
+fn is_same(one: &GuestNic, other: &GuestNic) -> bool {
+    let [one, other] = [one, other].map(|nic| GuestNic { lease: None, ..without_route(nic) });
+    one == other
+}
+
+/// The device carries the frames of the first NIC, and those of VLANs, which it must not be smaller
+/// than: where the first has small frames, all have. 0 leaves the driver's.
+fn device_mtu(nics: &[GuestNic]) -> u16 {
+    let first = nics.iter().find(|nic| nic.slot == 0);
+    first.or_else(|| nics.iter().max_by_key(|nic| nic.mtu)).map_or(0, |nic| nic.mtu)
+}
+
+/// What the container calls the interface.
+fn name(device: &str, slot: u8) -> String {
+    if slot == 0 { device.to_owned() } else { format!("eth{slot}") }
+}
+
+fn add_routes(socket: &OwnedFd, device: &str, nic: &GuestNic) -> Result<(), Trouble> {
+    if let Some(gateway) = nic.gateway {
+        calls::add_default_route(socket, gateway)
+            .during(|| format!("add the route over {gateway}"))?;
+    }
+    if let Some(gateway) = nic.gateway6 {
+        let interface = number(socket, &name(device, nic.slot))?;
+        calls::add_default_route6(&socket6()?, interface, gateway)
+            .during(|| format!("add the route over {gateway}"))?;
+    }
+    Ok(())
+}
+
+fn remove_routes(socket: &OwnedFd, device: &str, nic: &GuestNic) -> Result<(), Trouble> {
+    let removed = nic.gateway.map(|gateway| calls::remove_default_route(socket, gateway));
+    if let Some(gateway) = nic.gateway6 {
+        let interface = number(socket, &name(device, nic.slot))?;
+        calls::remove_default_route6(&socket6()?, interface, gateway)
+            .during(|| format!("remove the route over {gateway}"))?;
+    }
+    removed.unwrap_or(Ok(())).during(|| "remove a route")
+}
+
+fn add(socket: &OwnedFd, device: &str, nic: &GuestNic) -> Result<(), Trouble> {
+    if nic.slot == 0 {
+        return configure(socket, device, nic);
+    }
+    let name = name(device, nic.slot);
+    calls::add_vlan(socket, device, nic.slot).during(|| format!("make interface {name}"))?;
+    let made = format!("vlan{}", nic.slot);
+    let added =
+        set(socket, &made, SIOCSIFNAME, "name", |request| request.name(&name)).and_then(|()| {
+            without_ipv6(&name);
+            if nic.mtu != 0 {
+                set_mtu(socket, &name, nic.mtu)?;
+            }
+            configure(socket, &name, nic)
+        });
+    if added.is_err() {
+        // Only one of the two names is there, and the next try is to find neither.
+        let _ = [made, name].map(|name| calls::remove_vlan(socket, &name));
+    }
+    added
+}
+
+fn configure(socket: &OwnedFd, interface: &str, nic: &GuestNic) -> Result<(), Trouble> {
+    let call = libc::SIOCSIFHWADDR as c_ulong;
+    set(socket, interface, call, "MAC", |request| request.hardware_address(nic.mac))?;
+    let call = libc::SIOCSIFADDR as c_ulong;
+    set(socket, interface, call, "address", |request| request.address(nic.address))?;
+    let call = libc::SIOCSIFNETMASK as c_ulong;
+    set(socket, interface, call, "netmask", |request| request.address(mask(nic.prefix)))?;
+    let call = libc::SIOCSIFFLAGS as c_ulong;
+    set(socket, interface, call, "up", |request| request.number(UP))?;
+    let number = number(socket, interface)?;
+    if let Some(address) = nic.address6 {
+        with_ipv6(interface);
+        calls::add_address6(&socket6()?, number, address)
+            .during(|| format!("set IPv6 address of interface {interface}"))?;
+    }
+    // Nobody but switches and neighbours of the building misses it.
+    if let Err(error) = calls::send_frame(number, &announcement(nic)) {
+        say(&format!("announce {}: {error}", nic.address));
+    }
+    Ok(())
+}
+
+/// Asks for the gateway, or the subnet's first address. On a network of the building all hear so
+/// where this MAC is now: one that waits to be asked would be sought at its last host for minutes.
+fn announcement(nic: &GuestNic) -> Vec<u8> {
+    let first = Ipv4Addr::from_bits((nic.address & mask(nic.prefix)).to_bits() | 1);
+    let asked = ArpRepr::EthernetIpv4 {
+        operation: ArpOperation::Request,
+        source_hardware_addr: EthernetAddress(nic.mac),
+        source_protocol_addr: nic.address,
+        target_hardware_addr: EthernetAddress([0; 6]),
+        target_protocol_addr: nic.gateway.unwrap_or(first),
+    };
+    let mut bytes = vec![0; ETHERNET_HEADER_LEN + asked.buffer_len()];
+    let mut frame = EthernetFrame::new_unchecked(bytes.as_mut_slice());
+    frame.set_src_addr(EthernetAddress(nic.mac));
+    frame.set_dst_addr(EthernetAddress::BROADCAST);
+    frame.set_ethertype(EthernetProtocol::Arp);
+    asked.emit(&mut ArpPacket::new_unchecked(frame.payload_mut()));
+    bytes
+}
+
+/// The device stays, for others may be on it, and only loses its addresses.
+fn remove(socket: &OwnedFd, device: &str, slot: u8) -> Result<(), Trouble> {
+    if slot == 0 {
+        without_ipv6(device);
+        return take_address(socket, device);
+    }
+    let name = name(device, slot);
+    calls::remove_vlan(socket, &name).during(|| format!("remove interface {name}"))
+}
+
+fn take_address(socket: &OwnedFd, interface: &str) -> Result<(), Trouble> {
+    let (call, none) = (libc::SIOCSIFADDR as c_ulong, Ipv4Addr::UNSPECIFIED);
+    set(socket, interface, call, "no address", |request| request.address(none))
+}
+
+/// What the kernel calls the interface.
+fn number(socket: &OwnedFd, interface: &str) -> Result<u32, Trouble> {
+    netdevice::name_to_index(socket, interface).during(|| format!("find interface {interface}"))
+}
+
+fn set_mtu(socket: &OwnedFd, interface: &str, mtu: u16) -> Result<(), Trouble> {
+    let call = libc::SIOCSIFMTU as c_ulong;
+    set(socket, interface, call, "MTU", |request| request.number(mtu.into()))
+}
+
+fn socket() -> Result<OwnedFd, Trouble> {
+    socket_with(AddressFamily::INET, SocketType::DGRAM, SocketFlags::CLOEXEC, None)
+        .during(|| "open a socket to set up the network")
+}
+
+fn socket6() -> Result<OwnedFd, Trouble> {
+    socket_with(AddressFamily::INET6, SocketType::DGRAM, SocketFlags::CLOEXEC, None)
+        .during(|| "open a socket to set up IPv6")
 }
 
 fn set(
@@ -71,10 +344,26 @@ fn as_docker_has_it() {
     write_if_there("/proc/sys/net/ipv4/ping_group_range", "0 2147483647");
 }
 
+/// Without an IPv6 address there is none to find by router advertisement either, as with Docker.
+/// Those that there are go.
+fn without_ipv6(interface: &str) {
+    write_if_there(&format!("/proc/sys/net/ipv6/conf/{interface}/disable_ipv6"), "1");
+}
+
+/// It gets no other address than it is given: whoever says that he is a router is not heard. That
+/// one is nobody else's, and used at once.
+fn with_ipv6(interface: &str) {
+    for (setting, value) in
+        [("accept_ra", "0"), ("autoconf", "0"), ("accept_dad", "0"), ("disable_ipv6", "0")]
+    {
+        write_if_there(&format!("/proc/sys/net/ipv6/conf/{interface}/{setting}"), value);
+    }
+}
+
 /// A kernel without the setting has nothing to set.
 fn write_if_there(path: &str, value: &str) {
     if let Err(error) = fs::write(path, value) {
-        crate::power::say(&format!("write {value} to {path}: {error}"));
+        say(&format!("write {value} to {path}: {error}"));
     }
 }
 
@@ -86,6 +375,7 @@ fn mask(prefix: u8) -> Ipv4Addr {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use berth_model::guest::GuestLease;
 
     #[test]
     fn masks_follow_prefixes() {
@@ -93,5 +383,43 @@ mod tests {
         assert_eq!(mask(0), Ipv4Addr::UNSPECIFIED);
         assert_eq!(mask(32), Ipv4Addr::BROADCAST);
         assert_eq!(mask(12), Ipv4Addr::new(255, 240, 0, 0));
+    }
+
+    fn nic(slot: u8, mtu: u16) -> GuestNic {
+        let (mac, address) = ([2, 0x42, 10, 7, 0, slot], Ipv4Addr::new(10, 7, 0, 10 + slot));
+        let (gateway, address6, gateway6, lease) = (None, None, None, None);
+        GuestNic { slot, mac, address, prefix: 24, mtu, gateway, address6, gateway6, lease }
+    }
+
+    #[test]
+    fn no_frame_is_larger_than_the_first_network_carries() {
+        for (nics, expected) in [
+            (vec![], 0),
+            (vec![nic(1, 1500), nic(0, 1400)], 1400),
+            (vec![nic(0, 1500), nic(1, 1400)], 1500),
+            (vec![nic(1, 1400), nic(2, 1500)], 1500),
+        ] {
+            assert_eq!(device_mtu(&nics), expected, "{nics:?}");
+        }
+    }
+
+    #[test]
+    fn a_renewed_lease_and_another_way_out_leave_a_nic_as_it_is() {
+        let (one, gateway) = (nic(0, 1500), Some(Ipv4Addr::new(10, 7, 0, 1)));
+        let lease = Some(GuestLease { server: Ipv4Addr::new(10, 7, 0, 1), seconds: 600 });
+        assert!(is_same(&one, &GuestNic { gateway, lease, ..one }));
+        assert!(!is_same(&one, &GuestNic { prefix: 16, ..one }));
+        assert_eq!(way_out(&[one]), None);
+        let out = GuestNic { gateway, ..one };
+        assert_eq!(way_out(&[GuestNic { lease, ..out }]), Some(out), "the route stays, too");
+    }
+
+    #[test]
+    fn a_nic_is_announced_by_a_question_to_all() {
+        let question = announcement(&nic(1, 1500));
+        assert_eq!(question[..12], [[0xff; 6], nic(1, 0).mac].concat());
+        assert_eq!(question[12..14], [8, 6]);
+        assert_eq!(question[28..32], [10, 7, 0, 11]);
+        assert_eq!(question[38..42], [10, 7, 0, 1]);
     }
 }

@@ -13,9 +13,9 @@ pub const PLACEMENT: &str = "placement";
 /// The route of a request that has none.
 pub const NO_ROUTE: &str = "none";
 /// Kinds of streams to nodes, as the label `kind` names them.
-pub const STREAM_KINDS: [&str; 19] = [
+pub const STREAM_KINDS: [&str; 20] = [
     "attach", "logs", "load", "signal", "resize", "stats", "exec", "errand", "freeze", "health",
-    "disk_use", "save", "pull", "push", "make", "registry", "collect", "bring", "volumes",
+    "disk_use", "save", "pull", "push", "make", "registry", "collect", "bring", "volumes", "nics",
 ];
 
 /// Values of the label `work` of volumes' jobs, as the model names them.

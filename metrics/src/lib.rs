@@ -10,6 +10,7 @@ pub mod certificate;
 pub mod clones;
 pub mod disk;
 pub mod exposition;
+pub mod fencing;
 pub mod node;
 pub mod raft;
 pub mod scheduler;

@@ -3,21 +3,68 @@
 //! Promises: no container id is a label here; those of single container VMs stand with the VMs.
 //! All handles are cheap clones of one registration.
 
+use crate::fencing::FencingMetrics;
 use prometheus::{
     GaugeVec, Histogram, HistogramOpts, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts,
     Registry,
 };
+use std::collections::BTreeMap;
 
 /// Where a session stands, as the label `state` names it; exactly one is 1.
 pub const SESSION_STATES: [&str; 4] = ["waiting", "dialling", "registering", "registered"];
 /// Kinds of streams, as the label `kind` names them.
-pub const STREAM_KINDS: [&str; 19] = [
-    "attach", "logs", "load", "signal", "resize", "stats", "exec", "errand", "freeze", "health",
-    "disk_use", "save", "pull", "push", "make", "registry", "collect", "bring", "volumes",
+pub const STREAM_KINDS: [&str; 21] = [
+    "attach",
+    "logs",
+    "load",
+    "signal",
+    "resize",
+    "stats",
+    "exec",
+    "errand",
+    "freeze",
+    "health",
+    "disk_use",
+    "save",
+    "pull",
+    "push",
+    "make",
+    "registry",
+    "collect",
+    "bring",
+    "volumes",
+    "nics",
+    "migration",
 ];
 /// Steps that an assignment makes the agent take, as the label `step` names them.
-pub const STEPS: [&str; 7] =
-    ["start", "stop", "freeze", "kill", "discard", "report_exit", "report_discarded"];
+pub const STEPS: [&str; 10] = [
+    "start",
+    "stop",
+    "freeze",
+    "kill",
+    "discard",
+    "report_exit",
+    "report_discarded",
+    "receive",
+    "settle_migration",
+    "report_migration",
+];
+/// Where frames of the switch go, as the label `way` names it.
+pub const SWITCH_WAYS: [&str; 5] = ["cable", "host", "gateway", "answer", "uplink"];
+/// Why the switch drops frames, as the label `reason` names it.
+pub const SWITCH_LOSSES: [&str; 11] = [
+    "unplugged",
+    "tag",
+    "malformed",
+    "mac",
+    "address",
+    "receiver",
+    "too_many",
+    "full",
+    "trust",
+    "fragment",
+    "refused",
+];
 
 #[derive(Clone)]
 pub struct NodeMetrics {
@@ -51,8 +98,15 @@ pub struct NodeMetrics {
     pub shares: IntGauge,
     lease_kept: IntGaugeVec,
     pub keeper_connected: IntGauge,
+    pub fencing: FencingMetrics,
     pub switch_connected: IntGauge,
     pub switch_generation: IntGauge,
+    switch_frames: IntCounterVec,
+    switch_dropped: IntCounterVec,
+    pub switch_connections: IntGauge,
+    pub switch_ports_unserved: IntGauge,
+    pub switch_kernel_networks: IntGauge,
+    pub switch_leases: IntGauge,
 }
 
 impl NodeMetrics {
@@ -225,6 +279,7 @@ impl NodeMetrics {
                 "berth_node_keeper_connected",
                 "1 if the keeper of this host answers.",
             )?,
+            fencing: FencingMetrics::register(registry)?,
             switch_connected: gauge(
                 registry,
                 "berth_node_switch_connected",
@@ -234,6 +289,38 @@ impl NodeMetrics {
                 registry,
                 "berth_node_switch_generation",
                 "Generation of the network state that the switch has kept.",
+            )?,
+            switch_frames: counters(
+                registry,
+                "berth_node_switch_frames_total",
+                "Frames that the switch passed on, by where to.",
+                &["way"],
+            )?,
+            switch_dropped: counters(
+                registry,
+                "berth_node_switch_dropped_total",
+                "Frames that the switch dropped, by reason.",
+                &["reason"],
+            )?,
+            switch_connections: gauge(
+                registry,
+                "berth_node_switch_connections",
+                "Connections of container VMs with the outside that the switch carries.",
+            )?,
+            switch_ports_unserved: gauge(
+                registry,
+                "berth_node_switch_ports_unserved",
+                "Published ports that the switch cannot listen on.",
+            )?,
+            switch_kernel_networks: gauge(
+                registry,
+                "berth_node_switch_kernel_networks",
+                "Networks whose frames the kernel carries between container VMs here.",
+            )?,
+            switch_leases: gauge(
+                registry,
+                "berth_node_switch_leases",
+                "Addresses that DHCP servers have lent to container VMs here.",
             )?,
         };
         metrics.start_at_zero();
@@ -255,6 +342,12 @@ impl NodeMetrics {
         }
         for reason in ["older", "misfit"] {
             self.assignments_refused.with_label_values(&[reason]).reset();
+        }
+        for way in SWITCH_WAYS {
+            self.switch_frames.with_label_values(&[way]).reset();
+        }
+        for reason in SWITCH_LOSSES {
+            self.switch_dropped.with_label_values(&[reason]).reset();
         }
     }
 
@@ -306,13 +399,32 @@ impl NodeMetrics {
         self.lease_kept.with_label_values(&[datastore]).set(i64::from(kept));
     }
 
+    /// What the switch counted since it began, by [`SWITCH_WAYS`] and [`SWITCH_LOSSES`].
+    pub fn switch_counted(&self, frames: &BTreeMap<String, u64>, dropped: &BTreeMap<String, u64>) {
+        for (counters, counted) in [(&self.switch_frames, frames), (&self.switch_dropped, dropped)]
+        {
+            for (label, count) in counted {
+                let counter = counters.with_label_values(&[label.as_str()]);
+                // Less than before: it is another switch, and began anew.
+                if *count < counter.get() {
+                    counter.reset();
+                }
+                counter.inc_by(*count - counter.get());
+            }
+        }
+    }
+
     /// Counts what waits for `actor`: raised by who sends, lowered by who takes.
     pub fn mailbox(&self, actor: &str) -> IntGauge {
         self.mailbox.with_label_values(&[actor])
     }
 }
 
-fn counter(registry: &Registry, name: &str, help: &str) -> Result<IntCounter, prometheus::Error> {
+pub(crate) fn counter(
+    registry: &Registry,
+    name: &str,
+    help: &str,
+) -> Result<IntCounter, prometheus::Error> {
     let counter = IntCounter::new(name, help)?;
     registry.register(Box::new(counter.clone()))?;
     Ok(counter)
@@ -329,13 +441,17 @@ fn counters(
     Ok(counters)
 }
 
-fn gauge(registry: &Registry, name: &str, help: &str) -> Result<IntGauge, prometheus::Error> {
+pub(crate) fn gauge(
+    registry: &Registry,
+    name: &str,
+    help: &str,
+) -> Result<IntGauge, prometheus::Error> {
     let gauge = IntGauge::new(name, help)?;
     registry.register(Box::new(gauge.clone()))?;
     Ok(gauge)
 }
 
-fn gauges(
+pub(crate) fn gauges(
     registry: &Registry,
     name: &str,
     help: &str,

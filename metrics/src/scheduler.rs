@@ -5,10 +5,14 @@
 //! endpoint or container VM is a label, so series do not grow with the fleet. Datastores are, for
 //! whoever is to see to one must know which.
 
+mod availability;
 mod datastores;
+mod migrations;
 mod placer;
 
+pub use availability::AvailabilityMetrics;
 pub use datastores::DatastoreMetrics;
+pub use migrations::MigrationMetrics;
 use placer::Part;
 pub use placer::{PlacementOutcomes, PlacerMetrics};
 use prometheus::{
@@ -40,6 +44,8 @@ pub struct SchedulerMetrics {
     /// Hosts that a restored cell has yet to hear from; nothing is touched meanwhile.
     pub hosts_awaited: IntGauge,
     pub datastores: DatastoreMetrics,
+    pub availability: AvailabilityMetrics,
+    pub migrations: MigrationMetrics,
     pub apply_seconds: Histogram,
     pub plan_seconds: Histogram,
     sync_seconds: Histogram,
@@ -196,6 +202,8 @@ impl SchedulerMetrics {
                  there are any, nothing is started, stopped or deleted.",
             )?,
             datastores: DatastoreMetrics::register(registry)?,
+            availability: AvailabilityMetrics::register(registry)?,
+            migrations: MigrationMetrics::register(registry)?,
             apply_seconds: histogram(
                 registry,
                 "berth_scheduler_apply_seconds",
@@ -432,7 +440,7 @@ mod tests {
         SchedulerMetrics::register(&registry).unwrap();
         assert!(SchedulerMetrics::register(&registry).is_err());
         let families = registry.gather();
-        assert_eq!(families.len(), 31);
+        assert_eq!(families.len(), 44);
         for family in &families {
             let name = family.name();
             assert!(

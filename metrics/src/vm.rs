@@ -20,6 +20,12 @@ pub const STATES: [&str; 7] =
 /// What became of an order to start, as the label `outcome` names it.
 pub const OUTCOMES: [&str; 3] = ["started", "failed", "adopted"];
 
+/// What this host was in a migration, and how that ended, as the labels `side` and `outcome` name them.
+pub const MIGRATION_SIDES: [&str; 2] = ["source", "target"];
+pub const MIGRATION_OUTCOMES: [&str; 2] = ["moved", "stayed"];
+/// Parts of a migration, as the label `phase` names them: the guest is halted, all of it together.
+pub const MIGRATION_PHASES: [&str; 2] = ["downtime", "total"];
+
 /// Labels of every series of one container VM.
 const EACH: [&str; 2] = ["container", "name"];
 
@@ -30,6 +36,8 @@ pub struct VmMetrics {
     end_phases: HistogramVec,
     starts: IntCounterVec,
     exits: IntCounterVec,
+    migrations: IntCounterVec,
+    migration_phases: HistogramVec,
     silent: prometheus::IntCounter,
     stalls: prometheus::IntCounter,
     hypervisors: prometheus::IntGauge,
@@ -123,6 +131,15 @@ impl VmMetrics {
                 "Processes of container VMs that ended, by whether the code was 0.",
                 &["result"],
             )?,
+            migrations: counters(
+                "berth_node_vm_migrations_total",
+                "Live migrations that this node settled, by its side and their outcome.",
+                &["side", "outcome"],
+            )?,
+            migration_phases: phases(
+                "berth_node_vm_migration_seconds",
+                "Time that parts of the live migrations to this node took, by phase.",
+            )?,
             silent,
             stalls,
             hypervisors,
@@ -144,6 +161,14 @@ impl VmMetrics {
         }
         for outcome in OUTCOMES {
             self.starts.with_label_values(&[outcome]).reset();
+        }
+        for side in MIGRATION_SIDES {
+            for outcome in MIGRATION_OUTCOMES {
+                self.migrations.with_label_values(&[side, outcome]).reset();
+            }
+        }
+        for phase in MIGRATION_PHASES {
+            let _ = self.migration_phases.with_label_values(&[phase]);
         }
         for result in ["success", "failure"] {
             self.exits.with_label_values(&[result]).reset();
@@ -179,6 +204,16 @@ impl VmMetrics {
     pub fn exited(&self, success: bool) {
         let result = if success { "success" } else { "failure" };
         self.exits.with_label_values(&[result]).inc();
+    }
+
+    /// One of [`MIGRATION_SIDES`], and one of [`MIGRATION_OUTCOMES`].
+    pub fn migration_ended(&self, side: &str, outcome: &str) {
+        self.migrations.with_label_values(&[side, outcome]).inc();
+    }
+
+    /// `phase` is one of [`MIGRATION_PHASES`].
+    pub fn migration_took(&self, phase: &str, seconds: f64) {
+        self.migration_phases.with_label_values(&[phase]).observe(seconds);
     }
 
     pub fn agent_silent(&self) {

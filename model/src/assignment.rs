@@ -2,6 +2,7 @@
 
 use crate::container::{ContainerSpec, StopOrder};
 use crate::ids::{ContainerId, DatastoreId, EndpointId, Epoch, Generation};
+use crate::migration::MigrationOrder;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -31,6 +32,10 @@ pub enum Want {
     Discard,
     /// As `Run`, with its processes halted.
     Pause(Box<RunOrder>),
+    /// As `Run`, while it is moved to another host. Once it has moved it is not started here again.
+    Send { run: Box<RunOrder>, order: Box<MigrationOrder> },
+    /// Take it over from another host; then as `Run`. It is never started here.
+    Receive { run: Box<RunOrder>, order: Box<MigrationOrder> },
 }
 
 /// All that a node needs to start a container VM.

@@ -2,9 +2,10 @@
 
 use crate::feature_level::FeatureLevel;
 use crate::ids::{
-    ClusterId, ContainerId, DatastoreId, EndpointId, HostId, ImageId, ReservationId, RuleId,
-    TokenId, VolumeId,
+    ClusterId, ContainerId, DatastoreId, EndpointId, HostId, ImageId, NetworkId, ReservationId,
+    RuleId, TokenId, VolumeId,
 };
+use crate::migration::MigrationNumber;
 use crate::rejection::Rejection;
 use crate::units::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -115,6 +116,15 @@ pub enum Change {
     },
     DatastoreChanged {
         datastore: DatastoreId,
+    },
+    NetworkCreated {
+        network: NetworkId,
+    },
+    NetworkRemoved {
+        network: NetworkId,
+    },
+    MigrationsBegun {
+        numbers: Vec<MigrationNumber>,
     },
 }
 

@@ -2,7 +2,9 @@
 
 use crate::ids::{ClusterId, HostId};
 use crate::meta::Meta;
+use crate::network::PORTS_WHERE_IT_RUNS;
 use crate::units::{Bytes, MilliCpus, Permille};
+use crate::volume::KNOWN;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
@@ -13,6 +15,22 @@ pub struct Cluster {
     pub name: String,
     pub policy: ClusterPolicy,
     pub meta: Meta,
+}
+
+impl Cluster {
+    /// Whether the host that runs a container VM serves its published ports, and no other does. Kept as a
+    /// label.
+    pub fn serves_ports_where_it_runs(&self) -> bool {
+        self.meta.labels.get(PORTS_WHERE_IT_RUNS).is_some_and(|value| value == KNOWN)
+    }
+
+    pub fn serve_ports_where_it_runs(&mut self, where_it_runs: bool) {
+        if where_it_runs {
+            self.meta.labels.insert(PORTS_WHERE_IT_RUNS.to_owned(), KNOWN.to_owned());
+        } else {
+            self.meta.labels.remove(PORTS_WHERE_IT_RUNS);
+        }
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -29,6 +29,7 @@ use crate::ids::{
 };
 use crate::log_driver::LogDriver;
 use crate::meta::Meta;
+use crate::network::Attachments;
 use crate::restart::{RestartPolicy, Restarts};
 use crate::units::{Bytes, Resources, Timestamp};
 use crate::volume::Mount;
@@ -74,6 +75,10 @@ pub struct ContainerVm {
     /// When the run before the one that it is placed for ended.
     #[serde(skip)]
     pub ended_before: Option<Timestamp>,
+    /// Where its latest runs in a row ended, and how many at each, oldest first; only while its restart policy
+    /// starts it again and its labels count that. Snapshots hold it apart.
+    #[serde(skip)]
+    pub failed_on: Box<[(HostId, u32)]>,
     pub meta: Meta,
 }
 
@@ -259,8 +264,8 @@ pub struct ContainerSpec {
     pub restart: RestartPolicy,
     pub health: Option<Box<HealthCheck>>,
     pub log: LogDriver,
-    /// The body of the Docker create request, kept to the letter for inspect; empty if the
-    /// container VM was made through `/v1`.
+    /// The body of the Docker create request, kept to the letter for inspect until an update
+    /// changes what it shows; empty if the container VM was made through `/v1`.
     pub docker_request: String,
 }
 
@@ -324,14 +329,35 @@ impl ContainerSpec {
             + self.extra_hosts.iter().map(|(name, address)| pair((name, address))).sum::<usize>()
             + self.confinement().text_bytes()
             + self.health.iter().flat_map(|check| &check.command).map(size).sum::<usize>()
+            + self.network.attachments().map_or(0, Attachments::text_bytes)
     }
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum NetworkMode {
     /// No network device.
     None,
     /// Outbound connections only, through the hypervisor's user-mode network.
     Egress,
+    /// On networks of its endpoint, by the host's switch.
+    Attached(Box<Attachments>),
+}
+
+impl NetworkMode {
+    /// The same with empty attachments, for those who only want to know the kind.
+    pub fn kind(&self) -> NetworkMode {
+        match self {
+            NetworkMode::None => NetworkMode::None,
+            NetworkMode::Egress => NetworkMode::Egress,
+            NetworkMode::Attached(_) => NetworkMode::Attached(Box::default()),
+        }
+    }
+
+    pub fn attachments(&self) -> Option<&Attachments> {
+        match self {
+            NetworkMode::None | NetworkMode::Egress => None,
+            NetworkMode::Attached(attachments) => Some(attachments),
+        }
+    }
 }

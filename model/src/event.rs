@@ -1,5 +1,6 @@
 //! What happened, in the order of the log: kept for a while and streamed to who watches.
 
+use crate::availability::Finding;
 use crate::ids::{
     ClusterId, ContainerId, DatastoreId, EndpointId, HostId, ImageId, ReservationId, RuleId,
     VolumeId,
@@ -67,4 +68,21 @@ pub enum What {
     HostSilent,
     MaintenanceBegan,
     MaintenanceEnded,
+    /// More is known of a silent host.
+    HostFound(Finding),
+    /// Runs on the host are to end.
+    HostFenced,
+    /// The container VM's run was lost with its host.
+    Lost,
+    /// So was its delta, and it has an empty one now.
+    DeltaReplaced,
+    BrakeEngaged,
+    BrakeReleased,
+    /// The container VM is to go to another host.
+    MigrationBegan,
+    Migrated,
+    /// Or was cancelled.
+    MigrationFailed,
+    /// The host is to be emptied.
+    DrainBegan,
 }

@@ -29,8 +29,14 @@ impl FeatureLevel {
     pub const SIGNALS_RESUME: FeatureLevel = FeatureLevel(2);
     /// What runs can be given other CPU shares.
     pub const LIVE_SHARES: FeatureLevel = FeatureLevel(2);
+    /// What an update of a container asked for is kept beside what its create did.
+    pub const UPDATES_SHOWN: FeatureLevel = FeatureLevel(2);
     /// There are volumes, stores for them, and datastores in maintenance.
     pub const VOLUMES: FeatureLevel = FeatureLevel(2);
+    /// There are networks of container VMs.
+    pub const NETWORKS: FeatureLevel = FeatureLevel(2);
+    /// What a lost host ran is started elsewhere, and what runs can be moved.
+    pub const AVAILABILITY: FeatureLevel = FeatureLevel(2);
     /// Snapshots are of version 5: when the run before the present one ended is kept.
     pub const SNAPSHOT_5: FeatureLevel = FeatureLevel(2);
     /// The highest that this build reads. Rises by one with each release that adds commands or changes

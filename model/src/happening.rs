@@ -1,11 +1,11 @@
-//! What the owner of an endpoint is told of its containers, images and volumes: `docker events`.
+//! What the owner of an endpoint is told of its containers, images, volumes and networks: `docker events`.
 //!
 //! Each names its subject as it was called then, so that it can be told after the subject is gone.
 //! [`crate::event`] is another matter: changes of objects, for those who follow the fleet.
 
 use crate::container::NetworkMode;
 use crate::health::Health;
-use crate::ids::{ContainerId, EndpointId, Epoch, ExecId};
+use crate::ids::{ContainerId, EndpointId, Epoch, ExecId, NetworkId};
 use crate::units::{Bytes, Timestamp};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -32,6 +32,7 @@ pub enum Named {
         name: String,
         /// As its client had named it.
         image: String,
+        /// Only its kind: what is on networks has events of its own for them.
         network: NetworkMode,
         labels: BTreeMap<String, String>,
     },
@@ -44,11 +45,19 @@ pub enum Named {
     Volume {
         name: String,
     },
+    Network {
+        id: NetworkId,
+        name: String,
+        /// Who was connected or disconnected.
+        container: Option<ContainerId>,
+        /// Whether it is one of the building.
+        outer: bool,
+    },
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Deed {
-    // Of containers, the first and `Removed` of volumes too; the fleet finds these itself.
+    // Of containers, the first and `Removed` of volumes and networks too; the fleet finds these itself.
     Created,
     Started,
     Died {
@@ -116,6 +125,9 @@ pub enum Deed {
     Pruned {
         reclaimed: Bytes,
     },
+    // Of networks; the fleet finds these itself.
+    Connected,
+    Disconnected,
 }
 
 impl Told {
@@ -126,7 +138,7 @@ impl Told {
                 (name.len() + image.len(), Some(labels))
             }
             Named::Image { id, name, labels } => (id.len() + name.len(), Some(labels)),
-            Named::Volume { name } => (name.len(), None),
+            Named::Volume { name } | Named::Network { name, .. } => (name.len(), None),
         };
         let deed = match &self.deed {
             Deed::Renamed { before: text }
@@ -162,7 +174,9 @@ impl Told {
             | Deed::Saved
             | Deed::Tagged
             | Deed::Untagged
-            | Deed::Pruned { .. } => 0,
+            | Deed::Pruned { .. }
+            | Deed::Connected
+            | Deed::Disconnected => 0,
         };
         // Each label costs a place in a map as well.
         let pair = |(name, value): (&String, &String)| name.len() + value.len() + 64;

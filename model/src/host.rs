@@ -32,7 +32,7 @@ pub struct Host {
 pub enum HostState {
     /// Its node has a session with the leader.
     Connected { since: Timestamp },
-    /// Its node has been silent past the timer. What runs there is left alone.
+    /// Its node has been silent past the timer. Its incident says what is known of why.
     Silent { since: Timestamp },
 }
 

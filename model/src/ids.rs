@@ -212,6 +212,11 @@ id!(
     VolumeId, 16, "a volume", "volume-", "volume- and 32 hex digits"
 );
 
+id!(
+    /// One network, from create to rm.
+    NetworkId, 32, "a network", "", "64 hex digits"
+);
+
 impl IdempotencyKey {
     /// No client's key begins like this, but one in 280,000,000,000,000.
     const FLEETING: [u8; 6] = [0xff; 6];
@@ -242,7 +247,14 @@ impl ReservationId {
         Self(bytes)
     }
 
-    /// The same for a request that came without a key: whoever sends it again asks for another.
+    /// Of the room that the migration with this count holds on its target.
+    pub fn of_migration(count: u64) -> Self {
+        let mut bytes = [0xfe; 16];
+        bytes[4..12].copy_from_slice(&count.to_be_bytes());
+        Self(bytes).once()
+    }
+
+    /// One of a request that came without a key: whoever sends it again asks for another.
     pub fn once(mut self) -> Self {
         self.0[12] |= Self::ONCE;
         self

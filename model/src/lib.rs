@@ -6,6 +6,7 @@
 //! in the tests. JSON for people lives apart, in `view`.
 
 pub mod assignment;
+pub mod availability;
 pub mod certificate;
 pub mod change;
 pub mod cluster;
@@ -21,6 +22,7 @@ pub mod exec;
 pub mod explanation;
 pub mod feature_level;
 pub mod guest;
+pub mod handover;
 pub mod happening;
 pub mod health;
 pub mod host;
@@ -28,6 +30,9 @@ pub mod ids;
 pub mod image;
 pub mod log_driver;
 pub mod meta;
+pub mod migration;
+pub mod mobility;
+pub mod network;
 pub mod reference;
 pub mod registry;
 pub mod rejection;
@@ -61,12 +66,16 @@ pub use health::{Health, HealthCheck, HealthReport};
 pub use host::{Held, Host, HostFacts, HostState, NumaNodes, Supply};
 pub use ids::{
     BlobDigest, CellId, ClusterId, ContainerId, DatastoreId, EndpointId, Epoch, ExecId, GangId,
-    Generation, HostId, IdempotencyKey, ImageId, LayerId, RequestId, ReservationId, RuleId,
-    TokenId, VolumeId,
+    Generation, HostId, IdempotencyKey, ImageId, LayerId, NetworkId, RequestId, ReservationId,
+    RuleId, TokenId, VolumeId,
 };
 pub use image::Image;
 pub use log_driver::LogDriver;
 pub use meta::Meta;
+pub use network::{
+    Attachments, HostPort, Network, Nic, Protocol, PublishedPort, Rates, Subnet, Subnet6,
+    SwitchAddress, Trust,
+};
 pub use rejection::Rejection;
 pub use report::{Fact, FoundVm, Report};
 pub use reservation::{Place, PlacementWish, Reservation, Victim};

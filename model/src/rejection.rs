@@ -6,6 +6,7 @@ use crate::ids::{
     ClusterId, ContainerId, DatastoreId, Epoch, HostId, ImageId, ReservationId, RuleId, TokenId,
     VolumeId,
 };
+use crate::mobility::Obstacle;
 use crate::units::{Bytes, MilliCpus};
 use serde::{Deserialize, Serialize};
 
@@ -109,6 +110,27 @@ pub enum Rejection {
          {volume}`"
     )]
     VolumeBusy { volume: String, work: String },
+    // Clients look for the beginnings of these, which are Docker's.
+    #[error("network {0} not found")]
+    NoSuchNetwork(String),
+    #[error("Pool overlaps with other one on this address space: {subnet} with network {network}")]
+    SubnetTaken { subnet: String, network: String },
+    #[error("Address already in use: {address} on network {network} is that of container {holder}")]
+    AddressTaken { address: String, network: String, holder: String },
+    #[error(
+        "no available IPv4 addresses on network {network}: all of {range} are held, also by containers \
+         that are down; remove containers, or make a larger network"
+    )]
+    NetworkFull { network: String, range: String },
+    #[error("Bind for {port} failed: port is already allocated to {holder}")]
+    PortTaken { port: String, holder: String },
+    #[error("container {container} cannot be moved: {why}")]
+    Immovable { container: String, why: Box<Obstacle> },
+    #[error(
+        "container {container} is being moved to another host and cannot {what} meanwhile; wait for \
+         that, or cancel the migration"
+    )]
+    Migrating { container: String, what: String },
 }
 
 /// What a quota limits.
@@ -152,7 +174,7 @@ impl QuotaKind {
     }
 }
 
-/// Kinds of objects whose names are unique within an endpoint (containers, volumes) or the cell.
+/// Kinds of objects whose names are unique within an endpoint (containers, volumes, networks) or the cell.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum NameKind {
@@ -166,6 +188,7 @@ pub enum NameKind {
     Volume,
     Snapshot,
     Schedule,
+    Network,
 }
 
 impl std::fmt::Display for NameKind {
@@ -181,6 +204,7 @@ impl std::fmt::Display for NameKind {
             NameKind::Volume => "volume",
             NameKind::Snapshot => "snapshot",
             NameKind::Schedule => "schedule",
+            NameKind::Network => "network",
         })
     }
 }

@@ -3,9 +3,11 @@
 use crate::assignment::RunOrder;
 use crate::container::Exit;
 use crate::health::Health;
-use crate::ids::{ContainerId, DatastoreId, Epoch, ExecId};
+use crate::ids::{ContainerId, DatastoreId, Epoch, ExecId, NetworkId};
+use crate::migration::{MigrationCost, MigrationNumber, Progress};
 use crate::units::Timestamp;
 use serde::{Deserialize, Serialize};
+use std::net::Ipv4Addr;
 
 /// Facts of one node, in order. Sent again until acknowledged, so each must be harmless twice.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -33,6 +35,15 @@ pub enum Fact {
     VmChecked { container: ContainerId, epoch: Epoch, health: Health },
     /// A process beside the container's main one has ended. Only told, so once is enough.
     ExecEnded { container: ContainerId, exec: ExecId, code: i32 },
+    /// A server of the building gave the run's NIC on this network an address.
+    NicLeased { container: ContainerId, epoch: Epoch, network: NetworkId, address: Ipv4Addr },
+    /// The run is the target's now. Either node tells it, the target before anything else of that run.
+    VmMoved { container: ContainerId, number: MigrationNumber, cost: MigrationCost },
+    /// The run is the source's still, and this migration will never change that. Either node tells it, the source
+    /// before the run's end.
+    VmStayed { container: ContainerId, number: MigrationNumber, reason: String },
+    /// The source has come so far. Only told, so once is enough.
+    VmMoving { container: ContainerId, number: MigrationNumber, progress: Progress },
 }
 
 /// A run that a node has, with all that a cell which forgot it needs to take it back.
@@ -62,7 +73,11 @@ impl Fact {
             | Fact::Discarded { .. }
             | Fact::RollAnswered
             | Fact::VmChecked { .. }
-            | Fact::ExecEnded { .. } => SMALL,
+            | Fact::ExecEnded { .. }
+            | Fact::NicLeased { .. }
+            | Fact::VmMoving { .. }
+            | Fact::VmMoved { .. } => SMALL,
+            Fact::VmStayed { reason, .. } => SMALL + reason.len(),
             Fact::VmExited { exit, .. } | Fact::VmStartFailed { exit, .. } => {
                 SMALL + exit.error.len()
             }

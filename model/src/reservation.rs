@@ -26,6 +26,16 @@ pub struct Reservation {
     pub meta: Meta,
 }
 
+impl Reservation {
+    /// Label in its `meta` of one that holds room for a migration: the id of the container VM.
+    pub const MIGRATION_OF: &str = "berth.migration-of";
+
+    /// Such a one is no client's: it is not shown, released or charged to a quota.
+    pub fn is_for_migration(&self) -> bool {
+        self.meta.labels.contains_key(Self::MIGRATION_OF)
+    }
+}
+
 /// What is asked for: many requests of one shape share it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PlacementWish {

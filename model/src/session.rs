@@ -5,11 +5,14 @@
 //! followers tell where the cell's schedulers are, so that a node finds those that came later.
 
 use crate::assignment::AssignmentUpdate;
+use crate::availability::witness::{Sighting, Watch};
 use crate::certificate::Revocations;
 use crate::host::HostFacts;
-use crate::ids::{CellId, Generation};
+use crate::ids::{CellId, ContainerId, Generation};
+use crate::network::DirectoryUpdate;
 use crate::report::Report;
 use crate::revision::Incarnation;
+use crate::units::Resources;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -44,6 +47,10 @@ pub enum FromNode {
     WholeWanted {
         reason: String,
     },
+    /// What it reads in the leases that it watches. Only to a leader that has sent a `Watch`.
+    Sightings(Vec<Sighting>),
+    /// What each container VM that runs was measured to use. Only to a leader that has sent a `Watch`.
+    Usage(Vec<(ContainerId, Resources)>),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -74,6 +81,11 @@ pub enum FromScheduler {
     },
     /// Before a redirect, after a welcome, and when it changed.
     Schedulers(Schedulers),
+    /// Who is on the networks of the host's container VMs, told before the assignment that needs it. Only to
+    /// hosts with [`crate::network::NETWORKS_LABEL`].
+    Directory(Box<DirectoryUpdate>),
+    /// Only to hosts with [`crate::availability::FENCES_LABEL`].
+    Watch(Box<Watch>),
 }
 
 /// Where nodes reach the schedulers of a cell, and whom they let in no longer, as one state of it has

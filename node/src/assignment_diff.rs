@@ -7,6 +7,8 @@
 //! datastores. [`Step::Start`] means "find out whether this run ever was, and start it if not":
 //! that a run ended while no node was there is read from the files that it left.
 
+pub mod migrations;
+
 use berth_model::assignment::{Assignment, RunOrder, VmOrder, Want};
 use berth_model::container::StopOrder;
 use berth_model::{ContainerId, DatastoreId, Epoch};
@@ -116,6 +118,11 @@ fn follow(container: ContainerId, local: Option<&Local>, order: &VmOrder) -> Opt
         Want::Pause(run) => keep_running(container, local, order, run, Wish::Freeze),
         Want::Stop { run, order: stop } => {
             keep_running(container, local, order, run, Wish::Stop(*stop))
+        }
+        // The run may be the other host's; see `migrations` for the rest.
+        Want::Send { run, .. } | Want::Receive { run, .. } => {
+            let step = keep_running(container, local, order, run, Wish::Run);
+            step.filter(|step| !matches!(step, Step::Start { .. }))
         }
         Want::Discard => discard(container, local, order.datastore),
     }

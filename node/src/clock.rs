@@ -1,10 +1,16 @@
-//! The one place of this crate that reads the wall clock.
+//! The one place of this crate that reads the wall clock, and the clock of leases.
 //!
-//! Promises: milliseconds since 1970, as facts and records carry them. Does not: measure durations;
-//! those come from the timers of the runtime, which never go back.
+//! Promises: milliseconds since 1970, as facts and records carry them. Does not: measure other
+//! durations; those come from the timers of the runtime, which never go back.
 
 use berth_model::Timestamp;
 use std::time::{SystemTime, UNIX_EPOCH};
+
+/// Milliseconds since this host booted. Unlike timers it goes on while the host sleeps, as leases do.
+pub fn since_boot_ms() -> u64 {
+    let time = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);
+    time.tv_sec.unsigned_abs() * 1000 + time.tv_nsec.unsigned_abs() / 1_000_000
+}
 
 /// The time of day on this host.
 #[expect(

@@ -3,17 +3,29 @@
 //! Promises: the same machine gives the same facts, so that only a change is told; what an option
 //! says instead of the machine is taken at its word. Blocks on datastores.
 
-use crate::datastore::{Look, Registrar};
+mod addresses;
+
+use crate::datastore::{Look, Registrar, locks};
+use crate::keeper::decide::LeaseState;
+use crate::networks::Networks;
 use crate::options::Settings;
+use crate::switch::Introduction;
 use crate::topology::Topology;
 use berth_metrics::node::NodeMetrics;
+use berth_model::availability::{FENCES_LABEL, FENCES_STRONG, FENCES_WEAK};
 use berth_model::datastore::DATASTORE_LABEL;
 use berth_model::host::{Accelerator, HostFacts, NumaNode, NumaNodes, Supply};
+use berth_model::migration::{MIGRATES_LABEL, MIRRORS_LABEL};
+use berth_model::network::{
+    ADDRESSES_LABEL, NETWORKS_LABEL, OWN_PORTS_LABEL, SWITCH_LABEL, VXLAN_LABEL,
+};
 use berth_model::volume::{BACKUPS_LABEL, KNOWN, VOLUMES_LABEL};
 use berth_model::{Bytes, MilliCpus, Resources};
+use std::collections::BTreeMap;
 use std::fs;
 use std::io;
 use std::path::Path;
+use tokio::sync::watch;
 
 /// Memory of a hypervisor process beside its guest's, under QEMU's own translator. Measured with
 /// Debian's cloud kernel: 217 MiB resident for a guest of 128 MiB, of which the translated code and
@@ -27,10 +39,24 @@ pub struct Machine {
     pub accelerator: Accelerator,
     /// Name and version of the hypervisor.
     pub hypervisor: String,
+    /// The same for hosts that can have each other's machines.
+    pub compatibility: String,
     /// `address:port` that schedulers dial for streams.
     pub stream_address: String,
     /// Whether container VMs are weighed against each other here.
     pub shares: bool,
+    pub networks: Networks,
+    pub guard: Guard,
+}
+
+/// What is known of how well this host is kept from being a second writer.
+#[derive(Clone)]
+pub struct Guard {
+    /// Whether the keeper says that a watchdog stands behind it.
+    pub is_strong: watch::Receiver<bool>,
+    /// The keeper's leases that are late or gone, by the name of their datastore.
+    pub late: watch::Receiver<BTreeMap<String, LeaseState>>,
+    pub locks: watch::Receiver<locks::Found>,
 }
 
 pub struct Gatherer {
@@ -38,6 +64,8 @@ pub struct Gatherer {
     machine: Machine,
     registrar: Registrar,
     metrics: NodeMetrics,
+    /// What its switch said last. It goes on without this node, which may lose it for a moment.
+    switch: Option<Introduction>,
 }
 
 /// The kernel does not say what every machine has.
@@ -49,6 +77,30 @@ pub struct FactsError {
     source: io::Error,
 }
 
+impl Guard {
+    /// Answers when any of it has changed.
+    pub async fn changed(&mut self) {
+        tokio::select! {
+            Ok(()) = self.is_strong.changed() => {}
+            Ok(()) = self.late.changed() => {}
+            Ok(()) = self.locks.changed() => {}
+            else => std::future::pending().await,
+        }
+    }
+
+    fn has_lapsed(&self, datastore: &str) -> bool {
+        self.late.borrow().get(datastore) == Some(&LeaseState::Gone)
+    }
+
+    fn tell(&self, labels: &mut BTreeMap<String, String>) {
+        let locks = self.locks.borrow().clone();
+        locks.iter().for_each(|(datastore, found)| found.tell(labels, datastore));
+        let is_strong = *self.is_strong.borrow() && !locks.values().any(|found| found.are_broken());
+        let fences = if is_strong { FENCES_STRONG } else { FENCES_WEAK };
+        labels.insert(FENCES_LABEL.to_owned(), fences.to_owned());
+    }
+}
+
 impl Gatherer {
     pub fn new(
         settings: Settings,
@@ -56,11 +108,11 @@ impl Gatherer {
         registrar: Registrar,
         metrics: NodeMetrics,
     ) -> Gatherer {
-        Gatherer { settings, machine, registrar, metrics }
+        Gatherer { settings, machine, registrar, metrics, switch: None }
     }
 
     pub fn gather(&mut self) -> Result<HostFacts, FactsError> {
-        let survey = self.registrar.survey();
+        let survey = self.registrar.survey_with(|name| self.machine.guard.has_lapsed(name));
         let settings = &self.settings;
         let mut labels = settings.labels.clone();
         for Look { datastore, took, space, trouble } in &survey.looks {
@@ -71,6 +123,13 @@ impl Gatherer {
         }
         let capacity = capacity(settings)?;
         labels.insert(VOLUMES_LABEL.to_owned(), KNOWN.to_owned());
+        labels.insert(MIGRATES_LABEL.to_owned(), self.machine.compatibility.clone());
+        if self.machine.accelerator != Accelerator::Simulated {
+            labels.insert(MIRRORS_LABEL.to_owned(), KNOWN.to_owned());
+        }
+        self.machine.guard.tell(&mut labels);
+        self.switch = self.machine.networks.introduction().or(self.switch.take());
+        self.tell_networks(&mut labels);
         for store in &settings.backup_stores {
             labels.insert(format!("{BACKUPS_LABEL}{}", store.name), KNOWN.to_owned());
         }
@@ -89,6 +148,26 @@ impl Gatherer {
             labels,
             supply: self.supply(capacity)?,
         })
+    }
+
+    /// What others have to know of this host to reach its containers, and to keep theirs off it.
+    fn tell_networks(&self, labels: &mut BTreeMap<String, String>) {
+        let mut own_ports = self.machine.networks.reserved();
+        let mut publishing = None;
+        if let Some(introduction) = &self.switch {
+            let Introduction { switch, vxlan, own_ports: told, publish_namespace } = introduction;
+            own_ports.extend(told);
+            publishing = publish_namespace.as_deref();
+            if let Some(address) = switch {
+                labels.insert(NETWORKS_LABEL.to_owned(), KNOWN.to_owned());
+                labels.insert(SWITCH_LABEL.to_owned(), address.to_string());
+            }
+            if let Some(vxlan) = vxlan {
+                labels.insert(VXLAN_LABEL.to_owned(), vxlan.to_string());
+            }
+        }
+        labels.insert(OWN_PORTS_LABEL.to_owned(), listed(own_ports));
+        labels.insert(ADDRESSES_LABEL.to_owned(), listed(addresses::known(publishing)));
     }
 
     fn supply(&self, capacity: Resources) -> Result<Supply, FactsError> {
@@ -110,6 +189,11 @@ impl Gatherer {
             shares: self.machine.shares,
         })
     }
+}
+
+fn listed(values: impl IntoIterator<Item = impl ToString>) -> String {
+    let texts: Vec<String> = values.into_iter().map(|value| value.to_string()).collect();
+    texts.join(",")
 }
 
 /// Changes when the machine boots.

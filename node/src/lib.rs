@@ -1,7 +1,7 @@
 //! One host: obeys assignments, runs container VMs, reports what it saw, serves their streams.
 //!
-//! Three processes live here: [`run`] is the node, [`keeper::run`] renews the host's leases,
-//! [`switch::run`] holds its network state. Each goes on without the others.
+//! Three processes live here: [`run`] is the node, [`keeper::run`] renews the host's leases and
+//! fences, [`switch::run`] holds its network state. Each goes on without the others.
 
 pub mod agent;
 pub mod assignment_diff;
@@ -16,6 +16,7 @@ mod json_file;
 pub mod keeper;
 mod mailbox;
 pub mod metrics_server;
+pub mod networks;
 pub mod options;
 pub mod output;
 mod qcow2;
@@ -26,11 +27,14 @@ mod run;
 pub mod session;
 #[cfg(test)]
 mod stage;
+mod standing;
 pub mod streams;
 pub mod switch;
 mod topology;
+mod usage;
 pub mod vm;
 pub mod volumes;
+pub mod witness;
 
 pub use run::{NodeError, run};
 

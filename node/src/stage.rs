@@ -1,11 +1,17 @@
 //! For tests: a host with a simulated hypervisor, a datastore and an agent, but no schedulers.
 
+mod alone;
+
+pub use alone::is_alone;
+
 use crate::agent::{Agent, Introduce, Locate, Surroundings, Visit};
 use crate::datastore::{Datastore, DatastoreOptions, Reached};
 use crate::hypervisor::VolumeDisk;
 use crate::hypervisor::simulated::Simulated;
 use crate::mailbox::{Mailbox, Posted};
+use crate::networks::Networks;
 use crate::session::{Orders, Report};
+use crate::vm::migration::Passages;
 use crate::vm::{saved_settings, scripted};
 use actix::{Actor, Addr, Context, Handler};
 use berth_metrics::Registry;
@@ -38,6 +44,7 @@ pub struct Stage {
     pub changes: watch::Receiver<u64>,
     pub datastores: watch::Sender<Arc<Reached>>,
     pub metrics: NodeMetrics,
+    pub passages: Passages,
     facts: mpsc::UnboundedReceiver<Fact>,
     orders: Mailbox<Orders>,
     datastore: DatastoreId,
@@ -117,10 +124,13 @@ impl Machine {
         let metrics = NodeMetrics::register(&registry).unwrap();
         let reached = Reached::from([(self.datastore.id, self.datastore.clone())]);
         let (datastores, reader) = watch::channel(Arc::new(reached));
+        let passages = Passages::default();
         let around = Surroundings {
+            passages: passages.clone(),
             run_directory: self.run_directory(),
             datastores: reader,
             hypervisor: self.hypervisor.clone(),
+            networks: Networks::open(&self.run_directory(), true),
             vm_metrics: VmMetrics::register(&registry).unwrap(),
             metrics: metrics.clone(),
         };
@@ -132,7 +142,17 @@ impl Machine {
         Mailbox::new(&agent, metrics.mailbox("agent")).ask(Introduce(reports)).await.unwrap();
         let orders = Mailbox::new(&agent, metrics.mailbox("agent"));
         let datastore = self.datastore.id;
-        Stage { agent, changes, datastores, metrics, facts, orders, datastore, generation: 0 }
+        Stage {
+            agent,
+            changes,
+            datastores,
+            metrics,
+            passages,
+            facts,
+            orders,
+            datastore,
+            generation: 0,
+        }
     }
 }
 

@@ -5,6 +5,7 @@
 //!                                          volume.qcow2   its disk, made by the hypervisor
 //!                                          owner.json     who wrote it last, and under which epoch of it
 //!                                          moved.json     where it is now, see `moving`
+//!                                          leaving        where a migration copied it, see `twins`
 //!                                          reverting.json it is half way back to a snapshot, see `work`
 //!                              <volume id>.lock            whose turn it is, see `turn`
 //! ```
@@ -18,6 +19,7 @@
 pub mod backups;
 mod moving;
 mod turn;
+pub mod twins;
 pub mod work;
 
 use crate::datastore::{Datastore, Reached, sync_directory};

@@ -4,22 +4,70 @@
 //! container VMs of that host. Does not: know what the node was told before; the session does.
 
 use crate::fleet::Fleet;
+use berth_model::mobility::Manner;
 use berth_model::{
-    Assignment, ContainerId, ContainerVm, DatastoreId, Generation, HostId, NumaNodes, RunOrder,
-    VmOrder, VmState, Want,
+    Assignment, ContainerId, ContainerVm, DatastoreId, Epoch, Generation, HostId, NumaNodes,
+    RunOrder, VmOrder, VmState, Want,
 };
+use std::collections::BTreeMap;
 
 /// The whole for `host` as of the fleet's index, which becomes its generation.
 pub fn assignment_for(fleet: &Fleet, host: HostId) -> Assignment {
-    let vms = fleet.containers_on(host).filter_map(|vm| order(fleet, host, vm)).collect();
+    let mut vms: BTreeMap<ContainerId, VmOrder> =
+        fleet.containers_on(host).filter_map(|vm| order(fleet, host, vm)).collect();
+    let coming = fleet.migrations_to(host).filter_map(|one| fleet.container(one.container));
+    vms.extend(coming.filter_map(|vm| passage(fleet, host, vm)));
+    // That of one which is here again waits until it has left.
+    for (id, order) in leftovers(fleet, host) {
+        vms.entry(id).or_insert(order);
+    }
     Assignment { generation: Generation(fleet.index()), vms }
 }
 
+/// Deltas that were replaced, or left by a migration, as far as it still reaches them.
+fn leftovers(fleet: &Fleet, host: HostId) -> impl Iterator<Item = (ContainerId, VmOrder)> {
+    let reaches = move |datastore| {
+        fleet.host(host).is_some_and(|host| host.facts.datastores.contains_key(&datastore))
+    };
+    // After a restore the delta that counts may be found just there.
+    let is_in_use =
+        |id, datastore| fleet.container(id).and_then(|vm| vm.datastore) == Some(datastore);
+    let reached =
+        fleet.leftovers_on(host).filter(move |(id, on)| reaches(*on) && !is_in_use(*id, *on));
+    reached.map(|(id, datastore)| (id, VmOrder { epoch: Epoch(0), datastore, want: Want::Discard }))
+}
+
+/// What either end of a live migration is told, whatever else is wanted of the run: that has to wait until it is
+/// known where the run is.
+fn passage(fleet: &Fleet, host: HostId, vm: &ContainerVm) -> Option<(ContainerId, VmOrder)> {
+    let migration = fleet.migration_of(vm.id).filter(|one| one.manner == Manner::Live)?;
+    let (mut run, order) = (Box::new(run_order(fleet, host, vm)?), Box::new(migration.order()));
+    let (copies, mut datastore) = (&migration.copies, vm.datastore?);
+    let want = if host == migration.from {
+        Want::Send { run, order }
+    } else {
+        run.numa = numa_ids(fleet.host(host)?, fleet.room_of(migration)?.place.numa);
+        if !copies.is_empty() {
+            datastore = copies.delta.unwrap_or(datastore);
+            run.spec = fleet.spec_for_target(vm, copies);
+            run.image_datastore = match &copies.image {
+                Some(image) => image.to,
+                None => image_datastore(fleet, fleet.host(host)?, vm, datastore),
+            };
+        }
+        Want::Receive { run, order }
+    };
+    Some((vm.id, VmOrder { epoch: vm.epoch, datastore, want }))
+}
+
 fn order(fleet: &Fleet, host: HostId, vm: &ContainerVm) -> Option<(ContainerId, VmOrder)> {
+    if let Some(passage) = passage(fleet, host, vm) {
+        return Some(passage);
+    }
     let want = match &vm.state {
         VmState::Starting { stop, .. } | VmState::Running { stop, .. } => {
             let run = Box::new(run_order(fleet, host, vm)?);
-            match stop {
+            match &fleet.fence_order(vm).or(*stop) {
                 None if vm.is_paused() => Want::Pause(run),
                 None => Want::Run(run),
                 Some(order) => Want::Stop { run, order: *order },
@@ -39,8 +87,8 @@ pub fn run_order(fleet: &Fleet, host: HostId, vm: &ContainerVm) -> Option<RunOrd
     let host = fleet.host(host)?;
     Some(RunOrder {
         name: vm.name.clone(),
-        spec: fleet.spec_with_volumes(vm),
-        image_datastore: image_datastore(fleet, host, vm)?,
+        spec: fleet.spec_for_node(vm),
+        image_datastore: image_datastore(fleet, host, vm, vm.datastore?),
         cpu_model: fleet.cluster(host.cluster)?.policy.cpu_model.clone(),
         numa: numa_ids(host, vm.numa),
         endpoint: vm.endpoint(),
@@ -63,21 +111,20 @@ fn image_datastore(
     fleet: &Fleet,
     host: &berth_model::Host,
     vm: &ContainerVm,
-) -> Option<DatastoreId> {
-    let own = vm.datastore?;
-    let Some(holding) = fleet.image_datastores(vm) else { return Some(own) };
+    own: DatastoreId,
+) -> DatastoreId {
+    let Some(holding) = fleet.image_datastores(vm) else { return own };
     if holding.contains(&own) {
-        return Some(own);
+        return own;
     }
     let reached = holding.iter().find(|id| host.facts.datastores.contains_key(*id));
-    Some(reached.or(holding.first()).copied().unwrap_or(own))
+    reached.or(holding.first()).copied().unwrap_or(own)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::fleet::testing::*;
-    use berth_model::Epoch;
     use berth_model::command::CommandBody;
 
     fn wants(cell: &Cell, host: u8) -> Vec<(u8, Epoch, &'static str)> {
@@ -90,6 +137,8 @@ mod tests {
                     Want::Stop { .. } => "stop",
                     Want::Discard => "discard",
                     Want::Pause(_) => "pause",
+                    Want::Send { .. } => "send",
+                    Want::Receive { .. } => "receive",
                 };
                 (id.as_bytes()[0], order.epoch, want)
             })

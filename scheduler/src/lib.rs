@@ -1,8 +1,8 @@
 //! The scheduler: what the fleet is, where container VMs go, and who tells the nodes.
 //!
 //! Dependencies run one way: `actor -> planner -> placement -> fleet -> model`. `fleet`,
-//! `placement`, `planner`, `whatif`, `packing`, `balancing`, `failover`, `assignment` and
-//! `liveness` are pure: they decide. `backup` makes files of a fleet, and a cell of files. `actor`
+//! `placement`, `planner`, `whatif`, `packing`, `balancing`, `failover`, `assignment`,
+//! `detection`, `mobility`, `directory` and `liveness` are pure: they decide. `backup` makes files of a fleet, and a cell of files. `actor`
 //! carries out what was decided: it owns the replica, the node sessions and the planning loops, and
 //! hands the rest of the process a [`Scheduler`].
 //!
@@ -13,9 +13,12 @@ pub mod actor;
 pub mod assignment;
 pub mod backup;
 pub mod balancing;
+pub mod detection;
+pub mod directory;
 pub mod failover;
 pub mod fleet;
 pub mod liveness;
+pub mod mobility;
 pub mod options;
 pub mod packing;
 pub mod placement;

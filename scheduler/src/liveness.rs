@@ -44,6 +44,12 @@ impl Liveness {
         silent
     }
 
+    /// Those that were not heard for so many ticks, and are not recorded as silent yet.
+    pub fn quiet(&self, ticks: u64) -> Vec<HostId> {
+        let quiet = self.heard.iter().filter(|(_, heard)| self.now - **heard >= ticks);
+        quiet.map(|(host, _)| *host).collect()
+    }
+
     /// The host is recorded as silent: nothing to wait for any more.
     pub fn forget(&mut self, host: HostId) {
         self.heard.remove(&host);

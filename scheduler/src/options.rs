@@ -5,10 +5,14 @@
 use crate::backup::schedule::BackupOptions;
 use berth_model::cluster::ClusterPolicy;
 use berth_model::endpoint::EndpointDefaults;
+use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
+
+/// By the name of a host: a program and its arguments, which succeeds only once the host is off or reset.
+pub type FenceCommands = BTreeMap<String, Vec<String>>;
 
 #[derive(Clone, Debug)]
 pub struct Options {
@@ -20,6 +24,8 @@ pub struct Options {
     pub nodes_advertise: Option<SocketAddr>,
     /// A host whose node was not heard for this long is marked silent. 1 s to 10 min.
     pub silent_after: Duration,
+    /// Run by the leader for a host that may be dead.
+    pub fence_commands: FenceCommands,
     /// How long one try to commit a command of the scheduler's own may take. 100 ms to 1 min.
     pub propose_timeout: Duration,
     /// Threads that plan container VMs on the leader, and as many that decide placement requests
@@ -111,6 +117,7 @@ impl Options {
             nodes_listen,
             nodes_advertise: None,
             silent_after: Self::SILENT_AFTER,
+            fence_commands: FenceCommands::new(),
             propose_timeout: Self::PROPOSE_TIMEOUT,
             planners: Self::PLANNERS,
             placement_queue: Self::PLACEMENT_QUEUE,

@@ -7,8 +7,8 @@ use berth_model::command::{Bootstrap, CommandBody};
 use berth_model::endpoint::EndpointDefaults;
 use berth_model::host::Accelerator;
 use berth_model::{
-    Bytes, CellId, ClusterId, ClusterPolicy, EndpointId, HostFacts, HostId, Permille, Resources,
-    Strategy, Supply,
+    Bytes, CellId, ClusterId, ClusterPolicy, EndpointId, FeatureLevel, HostFacts, HostId, Permille,
+    Resources, Strategy, Supply,
 };
 use std::collections::BTreeMap;
 
@@ -50,6 +50,14 @@ impl Cell {
         };
         let seen = |(host, facts)| CommandBody::HostSeen { host, facts: Box::new(facts) };
         std::iter::once(CommandBody::Bootstrap(bootstrap)).chain(self.hosts.into_iter().map(seen))
+    }
+
+    /// The same for a cell that begins at this feature level.
+    pub fn commands_at(self, level: FeatureLevel) -> impl Iterator<Item = CommandBody> {
+        self.commands().map(move |body| {
+            let CommandBody::Bootstrap(bootstrap) = body else { return body };
+            CommandBody::FoundCell { bootstrap, level }
+        })
     }
 }
 

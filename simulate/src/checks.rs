@@ -102,13 +102,7 @@ fn count_container(
 
 /// Whether a plain scan finds a place for one that waits for it.
 pub fn has_place(fleet: &Fleet, vm: &ContainerVm) -> bool {
-    let image = fleet.image(vm.endpoint(), vm.spec.image).map(|image| &image.datastores);
-    let (endpoint, demand, labels) = (vm.endpoint(), &vm.spec.demand, vm.labels());
-    let ask = match vm.datastore {
-        None => Ask::create(endpoint, demand, labels, image),
-        Some(datastore) => Ask::start(endpoint, demand, labels, image, datastore),
-    };
-    let ask = Ask { instead_of: vm.reservation, ..ask }.with_id(vm.id.as_bytes());
+    let ask = Ask::of_container(fleet, vm);
     match vm.datastore {
         None => scan::decide_datastore(fleet, &ask).is_some(),
         // Which host is the best does not matter here.

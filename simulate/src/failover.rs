@@ -3,6 +3,7 @@
 //! Cases `n+1` and `n+2` (any one host, any two), `n+1-apart` with groups of ten of which no two may
 //! share a host, and `n+1-brim` on a cell so full that arrivals are refused. A full cell's container VMs come and go; each arrival is asked first
 //! ([`Failover::would_hold`]). What is counted is the whole upkeep: asking, placing, removing.
+//! Case `rack` is the loss itself, see `lost_rack`.
 //!
 //! Promises: answers are held against a plain rerun: after a yes every loss is planned from
 //! scratch and must place everything, after a no the loss that was named must not. With two losses
@@ -10,6 +11,7 @@
 
 use crate::checks::none_of;
 use crate::clock;
+use crate::lost_rack;
 use crate::made_up::{self, MadeUp, VM_OVERHEAD};
 use crate::sheet::Sheet;
 use crate::spread::quantile;
@@ -22,7 +24,7 @@ use rand::{Rng, RngCore, SeedableRng};
 use std::time::Duration;
 
 const BENCH: &str = "failover";
-const FILL: Permille = Permille(850);
+pub(crate) const FILL: Permille = Permille(850);
 /// Less than one host of a thousand is free.
 const BRIM: Permille = Permille(999);
 /// Arrivals that are asked about, at most as many as there are container VMs.
@@ -64,6 +66,9 @@ pub fn run(options: Options) -> Sheet {
         let filling = clock::process_cpu().saturating_sub(began);
         bench.churn();
         bench.tell(&mut sheet, case, filling, holds);
+    }
+    if let Err(error) = lost_rack::run(&mut sheet, options) {
+        sheet.check("rack", "all_run_again", Err(format!("{error:?}")));
     }
     sheet
 }
@@ -294,6 +299,7 @@ mod tests {
         for (hosts, vms) in [(24, 240), (6, 60)] {
             let sheet = run(Options { hosts, vms, seed: 1 });
             assert_eq!(sheet.failed(), 0, "{}", sheet.text());
+            assert_eq!(sheet.value("rack", "vms_lost") > Some(0.0), hosts >= 20);
             assert!(sheet.value("n+2", "us_per_check").is_some());
             assert!(sheet.value("n+1-brim", "refused").unwrap() > 0.0, "{}", sheet.text());
         }

@@ -25,7 +25,7 @@ pub const FAST: &str = "fast";
 /// The label that every other host has, with the value `yes`.
 pub const FLASH: &str = "flash";
 
-const RACK_HOSTS: u32 = 16;
+pub const RACK_HOSTS: u32 = 16;
 const ZONE_RACKS: u32 = 16;
 /// Hosts of one cluster.
 const CLUSTER_HOSTS: u32 = 32;
@@ -124,15 +124,7 @@ impl MadeUp {
 
     /// The one image, once a datastore that it lies on: one of each cluster.
     pub fn images(&self) -> impl Iterator<Item = NewImage> {
-        (0..self.hosts.div_ceil(CLUSTER_HOSTS)).map(|cluster| NewImage {
-            id: IMAGE,
-            references: vec!["bench:latest".to_owned()],
-            layers: Vec::new(),
-            config: ImageConfig::default(),
-            document: "{}".to_owned(),
-            size: Bytes::mib(4),
-            datastore: datastore_id(cluster, 0),
-        })
+        (0..self.hosts.div_ceil(CLUSTER_HOSTS)).map(|cluster| image(datastore_id(cluster, 0)))
     }
 
     /// The container VM with this number.
@@ -149,6 +141,19 @@ impl MadeUp {
     pub fn container_id(&self, number: u32) -> ContainerId {
         let mut source = StdRng::seed_from_u64(self.seed ^ (u64::from(number) << 32));
         ContainerId::random(&mut source)
+    }
+}
+
+/// The one image, as it lies on this datastore.
+pub fn image(datastore: DatastoreId) -> NewImage {
+    NewImage {
+        id: IMAGE,
+        references: vec!["bench:latest".to_owned()],
+        layers: Vec::new(),
+        config: ImageConfig::default(),
+        document: "{}".to_owned(),
+        size: Bytes::mib(4),
+        datastore,
     }
 }
 
@@ -184,7 +189,7 @@ pub fn demand(number: u32) -> Demand {
     }
 }
 
-fn spec(demand: Demand) -> ContainerSpec {
+pub fn spec(demand: Demand) -> ContainerSpec {
     ContainerSpec {
         image: IMAGE,
         image_reference: "bench:latest".to_owned(),

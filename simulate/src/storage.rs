@@ -8,15 +8,14 @@
 //! Promises: every container and volume that it made is removed at the end, also if SIGINT or SIGTERM ends it.
 
 use crate::clock;
+use crate::docker::{Docker, DockerError, tidily, told};
 use crate::sheet::Sheet;
 use crate::spread::quantile;
 use berth_model::Demand;
 use serde::Deserialize;
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
 use std::time::Instant;
 use tokio::process::Command;
-use tokio::signal::unix::{SignalKind, signal};
 
 const BENCH: &str = "storage";
 /// Figure, what fio is told, and the unit. One transfer of a job in MiB/s is one MiB.
@@ -50,38 +49,20 @@ pub struct Options {
 
 #[derive(Debug, thiserror::Error)]
 pub enum StorageError {
-    #[error("cannot run `{0}`")]
-    Program(String, #[source] std::io::Error),
-    #[error("`{command}` failed: {said}")]
-    Failed { command: String, said: String },
+    #[error(transparent)]
+    Docker(#[from] DockerError),
     #[error("what fio says cannot be read")]
     Fio(#[source] serde_json::Error),
     #[error("cannot make a directory in {0}")]
     Directory(PathBuf, #[source] std::io::Error),
-    #[error("cannot listen for signals")]
-    Signals(#[source] std::io::Error),
-    #[error("interrupted")]
-    Interrupted,
 }
 
 /// Runs the benchmark. `berth` is that program, and reaches the cell as its environment says.
 pub async fn run(options: &Options, berth: &Path) -> Result<Sheet, StorageError> {
-    let listen = |kind| signal(kind).map_err(StorageError::Signals);
-    let mut interrupt = listen(SignalKind::interrupt())?;
-    let mut terminate = listen(SignalKind::terminate())?;
     let cell = Docker::new(options.docker.clone());
     let engine = options.engine.clone().map(|host| Docker::new(Some(host)));
-    let outcome = tokio::select! {
-        outcome = measure(options, berth, &cell, engine.as_ref()) => outcome,
-        _ = interrupt.recv() => Err(StorageError::Interrupted),
-        _ = terminate.recv() => Err(StorageError::Interrupted),
-    };
-    for docker in std::iter::once(&cell).chain(&engine) {
-        if let Err(error) = docker.clean().await {
-            tracing::warn!(%error, names = docker.prefix, "containers or volumes are left behind");
-        }
-    }
-    outcome
+    let work = measure(options, berth, &cell, engine.as_ref());
+    tidily(std::iter::once(&cell).chain(&engine), work).await
 }
 
 async fn measure(
@@ -218,43 +199,20 @@ fn spread(sheet: &mut Sheet, case: &str, each: &[f64]) {
     }
 }
 
-/// A Docker endpoint, and what is made there.
-struct Docker {
-    host: Option<String>,
-    /// Of the names of all containers and volumes.
-    prefix: String,
-}
-
 impl Docker {
-    fn new(host: Option<String>) -> Docker {
-        Docker { host, prefix: format!("berth-bench-{}-", std::process::id()) }
-    }
-
-    fn name(&self, end: &str) -> String {
-        format!("{}{end}", self.prefix)
-    }
-
     /// Of the volume that fio works on; the first that mounts it has it made.
     fn mount(&self) -> String {
         format!("{}:{MOUNTED}", self.name("data"))
     }
 
-    async fn ask(&self, arguments: &[&str]) -> Result<String, StorageError> {
-        let mut command = Command::new("docker");
-        if let Some(host) = &self.host {
-            command.env("DOCKER_HOST", host).env_remove("DOCKER_CONTEXT");
-        }
-        told(command.args(arguments)).await
-    }
-
-    async fn run(&self, flags: &[&str], command: &[&str]) -> Result<String, StorageError> {
+    async fn run(&self, flags: &[&str], command: &[&str]) -> Result<String, DockerError> {
         let name = self.name("run");
         let run = ["run", "--rm", "--name", &name];
         self.ask(&[&run[..], flags, &["fio"], command].concat()).await
     }
 
     /// Milliseconds from the command to its end.
-    async fn start(&self, flags: &[&str]) -> Result<f64, StorageError> {
+    async fn start(&self, flags: &[&str]) -> Result<f64, DockerError> {
         let began = clock::now();
         self.run(flags, &["true"]).await?;
         Ok(since(began))
@@ -270,38 +228,6 @@ impl Docker {
         let command = std::iter::once("fio").chain(jobs.iter().map(String::as_str));
         speeds(&self.run(flags, &command.collect::<Vec<&str>>()).await?)
     }
-
-    async fn clean(&self) -> Result<(), StorageError> {
-        let containers = ["ps", "-a", "--format", "{{.Names}}"];
-        let containers = self.remove(&containers, &["rm", "-f"]).await;
-        // Also if a container was gone already, as after an interrupt.
-        containers.and(self.remove(&["volume", "ls", "-q"], &["volume", "rm"]).await)
-    }
-
-    /// Whatever `list` names and is ours.
-    async fn remove(&self, list: &[&str], remove: &[&str]) -> Result<(), StorageError> {
-        let listed = self.ask(list).await?;
-        let ours = listed.lines().filter(|name| name.starts_with(&self.prefix));
-        let command: Vec<&str> = remove.iter().copied().chain(ours).collect();
-        if command.len() > remove.len() {
-            self.ask(&command).await?;
-        }
-        Ok(())
-    }
-}
-
-/// Runs to its end, and gives the standard output.
-async fn told(command: &mut Command) -> Result<String, StorageError> {
-    let line = command.as_std();
-    let words = std::iter::once(line.get_program()).chain(line.get_args().take(2));
-    let name = words.map(|word| word.to_string_lossy()).collect::<Vec<_>>().join(" ");
-    let output = command.stdin(Stdio::null()).kill_on_drop(true).output().await;
-    let output = output.map_err(|error| StorageError::Program(name.clone(), error))?;
-    if !output.status.success() {
-        let said = String::from_utf8_lossy(&output.stderr).trim().to_owned();
-        return Err(StorageError::Failed { command: name, said });
-    }
-    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
 /// Arguments of fio. All jobs share a file that is written whole beforehand, so that none measures how a
@@ -310,7 +236,6 @@ fn jobs(directory: &Path, seconds: u32) -> Vec<String> {
     let shared = [
         "--output-format=json",
         "--name=global",
-        "--filename=fio",
         "--size=256M",
         "--overwrite=1",
         "--ioengine=libaio",
@@ -320,6 +245,8 @@ fn jobs(directory: &Path, seconds: u32) -> Vec<String> {
     let mut words: Vec<String> = shared.map(str::to_owned).into();
     words.push(format!("--runtime={seconds}"));
     words.push(format!("--directory={}", directory.display()));
+    // Behind the directory: fio looks for a file where it has been told until then.
+    words.push("--filename=fio".to_owned());
     for (figure, flags, _) in JOBS {
         words.extend([format!("--name={figure}"), "--stonewall".to_owned()]);
         words.extend(flags.iter().map(|flag| (*flag).to_owned()));
@@ -374,13 +301,5 @@ mod tests {
         assert_eq!(words.iter().filter(|word| *word == "--stonewall").count(), JOBS.len());
         let at = |wanted: &str| words.iter().position(|word| word == wanted).unwrap();
         assert!(at("--directory=/volume") < at("--name=read_mib_per_second"));
-    }
-
-    #[tokio::test]
-    async fn a_program_that_fails_or_is_not_there_is_named() {
-        let failed = told(Command::new("sh").args(["-c", "echo no room >&2; exit 1"])).await;
-        assert!(failed.unwrap_err().to_string().ends_with("failed: no room"));
-        let missing = told(&mut Command::new("no-such-program-of-berth")).await.unwrap_err();
-        assert_eq!(missing.to_string(), "cannot run `no-such-program-of-berth`");
     }
 }

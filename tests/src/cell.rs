@@ -9,7 +9,10 @@ use std::time::Duration;
 use serde_json::Value;
 
 use crate::docker::Docker;
-use crate::{from_environment, wait};
+use crate::{abandoned, from_environment, wait};
+
+/// Of each log, for a test that failed.
+const LAST_COMPLAINTS: usize = 8;
 
 pub struct Cell {
     pub state: tempfile::TempDir,
@@ -17,6 +20,8 @@ pub struct Cell {
     port_base: u16,
     arguments: Vec<String>,
     up: Option<Child>,
+    /// Tells other tests that this one lives.
+    _mark: std::fs::File,
 }
 
 impl Cell {
@@ -54,9 +59,11 @@ impl Cell {
         arguments: Vec<String>,
         prepare: impl FnOnce(&Path),
     ) -> Cell {
+        abandoned::take_down(&std::env::temp_dir());
         let state = tempfile::Builder::new().prefix("berth-").tempdir().expect("a state directory");
         prepare(state.path());
-        let mut cell = Cell { state, name: name.to_owned(), port_base, arguments, up: None };
+        let (name, mark) = (name.to_owned(), abandoned::mark(state.path()));
+        let mut cell = Cell { state, name, port_base, arguments, up: None, _mark: mark };
         cell.start();
         cell
     }
@@ -151,7 +158,12 @@ impl Cell {
 
     /// kill -9 of every process of ours, hypervisors apart. `berth up` must be gone before.
     pub fn kill_all_processes(&self) {
-        for kind in ["scheduler", "node", "keeper", "switch"] {
+        self.kill_processes(&["scheduler", "node", "keeper", "switch"]);
+    }
+
+    /// kill -9 of all processes of these kinds; `berth up` starts them again if it is there.
+    pub fn kill_processes(&self, kinds: &[&str]) {
+        for kind in kinds {
             for pid in self.pids(kind, None) {
                 kill(pid);
                 wait::until(Duration::from_secs(10), "a killed process is gone", || {
@@ -237,10 +249,29 @@ impl Cell {
     pub fn image_archive(name: &str) -> PathBuf {
         PathBuf::from(from_environment("BERTH_IMAGES")).join(format!("{name}.tar"))
     }
+
+    /// The logs go with the state directory, so what they say of a failure is said here.
+    fn print_complaints(&self) {
+        let mut logs = files_below(&self.state.path().join("log"));
+        logs.sort();
+        for log in logs {
+            let text = std::fs::read_to_string(&log).unwrap_or_default();
+            let is_complaint =
+                |line: &&str| ["WARN", "ERROR", "panicked"].iter().any(|word| line.contains(word));
+            let complaints: Vec<&str> = text.lines().filter(is_complaint).collect();
+            let name = log.file_name().unwrap_or_default().display();
+            for line in &complaints[complaints.len().saturating_sub(LAST_COMPLAINTS)..] {
+                eprintln!("{name}: {line}");
+            }
+        }
+    }
 }
 
 impl Drop for Cell {
     fn drop(&mut self) {
+        if std::thread::panicking() {
+            self.print_complaints();
+        }
         // Not from_environment: a destructor must not panic.
         let berth = std::env::var("BERTH_BIN").unwrap_or_default();
         let down = Command::new(berth)

@@ -35,9 +35,15 @@ impl Outcome {
 
 impl Docker {
     pub fn command(&self, arguments: &[&str]) -> Command {
-        let mut command = Command::new("docker");
+        let mut command = self.client("docker");
+        command.args(arguments);
         command
-            .args(arguments)
+    }
+
+    /// Any program that goes by the environment of the `docker` command line.
+    pub fn client(&self, program: &str) -> Command {
+        let mut command = Command::new(program);
+        command
             .env("DOCKER_HOST", &self.host)
             .env("DOCKER_CONFIG", &self.config)
             .env_remove("DOCKER_CONTEXT")

@@ -2,14 +2,15 @@
 //! hosts without guests.
 
 use std::fs::{self, File};
-use std::net::SocketAddr;
+use std::net::{SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
+use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::docker::{Outcome, finish};
-use crate::from_environment;
+use crate::{from_environment, wait};
 
 pub const REPLICAS: std::ops::RangeInclusive<u16> = 1..=3;
 /// Each process keeps its certificate and key under this name, beside its configuration.
@@ -121,8 +122,17 @@ impl Install {
         )
     }
 
+    /// Returns once all listen: two can lead and answer before the third has begun.
     pub fn start(&mut self) {
         REPLICAS.for_each(|replica| self.start_scheduler(replica));
+        for replica in REPLICAS {
+            wait::until(Duration::from_secs(60), &format!("replica {replica} listens"), || {
+                TcpStream::connect(self.api(replica)).map(drop).map_err(|error| {
+                    let log = fs::read_to_string(self.log(replica)).unwrap_or_default();
+                    format!("{error}; its log ends: {}", log.lines().last().unwrap_or_default())
+                })
+            });
+        }
     }
 
     pub fn start_scheduler(&mut self, replica: u16) {

@@ -31,7 +31,8 @@ pub fn ran_as_root(test: &str) -> bool {
         sudo.args(std::env::var(variable).map(|value| format!("{variable}={value}")));
     }
     sudo.arg(std::env::current_exe().expect("a test is a program"));
-    let status = sudo.args(["--exact", test, "--nocapture"]).status();
+    // Its whole name begins with that of its module.
+    let status = sudo.arg(format!("::{test}")).args(["--nocapture", "--test-threads=1"]).status();
     let passed = status.is_ok_and(|status| status.success());
     assert!(
         passed,
@@ -44,14 +45,14 @@ pub fn ran_as_root(test: &str) -> bool {
 pub struct Islands {
     name: String,
     subnet: u8,
-    namespaces: Vec<File>,
+    count: usize,
 }
 
 impl Islands {
     /// Makes `count` of them, in place of what a killed test has left behind. Only root may.
     pub fn make(name: &str, subnet: u8, count: usize) -> Islands {
-        let mut islands = Islands { name: name.to_owned(), subnet, namespaces: Vec::new() };
-        islands.remove(count);
+        let islands = Islands { name: name.to_owned(), subnet, count };
+        islands.remove();
         let bridge = islands.bridge();
         ip(&["link", "add", &bridge, "type", "bridge"]);
         ip(&["link", "set", &bridge, "up"]);
@@ -66,8 +67,6 @@ impl Islands {
             inside(&["addr", "add", &format!("{}/24", islands.address(at)), "dev", "eth0"]);
             inside(&["link", "set", "lo", "up"]);
             inside(&["link", "set", "eth0", "up"]);
-            let file = File::open(Path::new("/run/netns").join(&namespace));
-            islands.namespaces.push(file.expect("`ip netns add` leaves a file"));
         }
         islands
     }
@@ -86,12 +85,7 @@ impl Islands {
 
     /// For threads that want to connect from inside.
     pub fn doors(&self) -> Vec<Door> {
-        let door = |inside: &File| {
-            let inside = inside.try_clone().expect("a second handle");
-            let outside = File::open("/proc/thread-self/ns/net").expect("a namespace of our own");
-            Door { inside, outside }
-        };
-        self.namespaces.iter().map(door).collect()
+        (0..self.count).map(|at| Door::to(&self.namespace(at))).collect()
     }
 
     /// Nothing that `from` sends reaches `to` any more.
@@ -121,8 +115,8 @@ impl Islands {
         format!("{}-s{}", self.name, at + 1)
     }
 
-    fn remove(&self, count: usize) {
-        for at in 0..count {
+    fn remove(&self) {
+        for at in 0..self.count {
             // Goes with its namespace, but only once nobody holds that any more.
             let outside = self.outside(at);
             if Path::new("/sys/class/net").join(&outside).exists() {
@@ -140,9 +134,7 @@ impl Islands {
 
 impl Drop for Islands {
     fn drop(&mut self) {
-        let count = self.namespaces.len();
-        self.namespaces.clear();
-        self.remove(count);
+        self.remove();
     }
 }
 
@@ -153,6 +145,16 @@ pub struct Door {
 }
 
 impl Door {
+    /// Into the namespace that `ip netns` knows by this name.
+    pub fn to(namespace: &str) -> Door {
+        let inside = File::open(Path::new("/run/netns").join(namespace));
+        let outside = File::open("/proc/thread-self/ns/net");
+        Door {
+            inside: inside.expect("`ip netns add` leaves a file"),
+            outside: outside.expect("a namespace of our own"),
+        }
+    }
+
     /// What `work` connects to, it reaches from inside. Connections stay where they were made.
     pub fn within<T>(&self, work: impl FnOnce() -> T) -> T {
         go(&self.inside);
@@ -168,7 +170,9 @@ fn go(namespace: &File) {
     gone.expect("whoever makes a namespace may enter it");
 }
 
-fn ip(words: &[&str]) {
+/// # Panics
+/// If it fails.
+pub fn ip(words: &[&str]) {
     let output = Command::new("ip").args(words).output().expect("`ip` is on PATH");
     assert!(
         output.status.success(),

@@ -1,18 +1,25 @@
 //! What the tests over processes and guests share: a cell of their own, the stock Docker client,
 //! and waiting for conditions with a deadline.
 
+mod abandoned;
 pub mod cell;
 pub mod command_line;
 pub mod database;
+pub mod dhcp;
 pub mod docker;
 pub mod exposition;
+pub mod hosts;
 pub mod install;
 pub mod islands;
 pub mod leftovers;
 pub mod load;
 pub mod nfs;
+pub mod outside;
+pub mod redis;
 pub mod registry;
 pub mod schedulers;
+pub mod shell;
+pub mod storage;
 pub mod tmpfs;
 pub mod wait;
 

@@ -15,7 +15,7 @@ use berth_model::IdempotencyKey;
 use berth_simulate::history::{Deed, History, Span};
 
 use crate::islands::Door;
-use crate::schedulers::{API, Schedulers};
+use crate::schedulers::{API, READY, Schedulers};
 use crate::wait;
 
 /// Names of endpoints, and the default memory size of each, in bytes.
@@ -334,9 +334,12 @@ impl Client {
         let mut found = std::collections::BTreeMap::new();
         let mut query = ListQuery { limit: Some(1000), ..ListQuery::default() };
         loop {
-            let asked = query.clone();
-            let answer = self.caller.ask(|api| async move { api.endpoints(&asked).await });
-            let page = answer.expect("a healthy scheduler answers").expect("a page of endpoints");
+            // One that knows its leader may still be catching up.
+            let page = wait::until(READY, "a healthy scheduler answers", || {
+                let asked = query.clone();
+                let answer = self.caller.ask(|api| async move { api.endpoints(&asked).await });
+                answer.ok_or("no answer in time")?.map_err(|error| error.to_string())
+            });
             found.extend(page.items.into_iter().map(|one| (one.name, one.default_memory_bytes)));
             query.page = page.next;
             if query.page.is_none() {

@@ -3,12 +3,13 @@
 
 use std::fs::{self, File};
 use std::path::PathBuf;
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Stdio};
 use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::cell::Cell;
+use crate::outside::Outside;
 use crate::{from_environment, wait};
 
 pub struct NfsServer {
@@ -16,13 +17,15 @@ pub struct NfsServer {
     pub url: String,
     directory: tempfile::TempDir,
     process: Child,
+    _machine: Outside,
 }
 
 impl NfsServer {
-    /// Starts one beside the first host of `cell`. Whoever is root in a guest is root there.
+    /// Starts one on a machine beside the hosts of `cell`, as guests do not reach those. Whoever is root in a
+    /// guest is root there.
     ///
     /// # Panics
-    /// If the hosts have no network of their own: guests do not reach the machine's loopback.
+    /// If the hosts have no network of their own.
     pub fn start(cell: &Cell) -> NfsServer {
         let directory = tempfile::tempdir().expect("a directory for the server");
         let path = |name: &str| directory.path().join(name);
@@ -30,10 +33,8 @@ impl NfsServer {
         for folder in [&files, &state] {
             fs::create_dir(folder).expect("a directory for the server");
         }
-        let description = cell.description();
-        let host = &description["hosts"][0];
-        let address = host["address"].as_str().expect("the address of a host");
-        let namespace = host["namespace"].as_str().expect("a host in a network namespace");
+        let machine = Outside::make(cell);
+        let address = machine.address;
 
         let packages = from_environment("NFS_GANESHA");
         let packages: Vec<PathBuf> = std::env::split_paths(&packages).collect();
@@ -51,9 +52,8 @@ impl NfsServer {
              Squash = None; SecType = sys; FSAL {{ Name = VFS; }} }}\n",
         );
         fs::write(path("config"), config).expect("a configuration");
-        let process = Command::new("ip")
-            .args(["netns", "exec", namespace])
-            .arg(program)
+        let process = machine
+            .command(program)
             .args(["-F", "-f", "config", "-L", "log", "-p", "pid"])
             .current_dir(directory.path())
             .env("LD_LIBRARY_PATH", std::env::join_paths(libraries).expect("paths without colons"))
@@ -62,7 +62,8 @@ impl NfsServer {
             .stderr(File::create(path("errors")).expect("a log file"))
             .spawn()
             .expect("`ip` is on PATH");
-        let server = NfsServer { url: format!("nfs://{address}/files"), directory, process };
+        let url = format!("nfs://{address}/files");
+        let server = NfsServer { url, directory, process, _machine: machine };
         wait::until(Duration::from_secs(60), "the NFS server serves", || {
             let said = ["log", "errors"].map(|name| server.read(name)).concat();
             if said.contains("NFS SERVER INITIALIZED") { Ok(()) } else { Err(said) }

@@ -21,6 +21,8 @@ case "${words[*]}" in
     for image in "${words[@]:1}"; do
         [[ $image == -* ]] || docker image inspect "$image" >/dev/null 2>&1 || docker pull "$image" || exit
     done ;;
+# podman takes the containers on it along.
+"network rm -f "*) docker ps -aqf network="${words[3]}" | xargs -r docker rm -f; docker network rm "${words[3]}" ;;
 "container exists "*) docker container inspect "${words[2]}" >/dev/null ;;
 # Only podman has these.
 "pod "* | "manifest "* | "generate "* | "init "* | "untag "* | "system connection "*) ;;

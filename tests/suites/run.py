@@ -3,7 +3,7 @@
 
 `cargo xtask suites` calls it; alone it needs the directory of `cargo xtask images`. Each suite is fetched by the
 ordinary client of where it is published, into the cache, and runs unchanged. What is not applicable stands in
-<suite>.toml with its reason. The endpoint loses all of its containers.
+<suite>.toml with its reason. The endpoint loses all of its containers and networks.
 """
 
 import argparse
@@ -121,12 +121,14 @@ def unpack(archive, directory, part=""):
 # Images: busybox under the names that the suites want, each with an id of its own
 
 HELLO = {"hello": "#!/bin/sh\necho\necho 'Hello from Docker!'\n"}
+ALPINE = {"etc/passwd": "root:x:0:0:root:/root:/bin/sh\npostgres:x:70:70::/var/lib/postgresql:/bin/sh\n",
+          "var/opt/.keep": ""}
 UHTTPD = {"usr/sbin/run_uhttpd": '#!/bin/sh\nexec httpd "$@"\n', "www/index.html": "hello\n",
-          "etc/config/uhttpd": "config uhttpd main\n"}
+          "etc/config/uhttpd": "\nconfig uhttpd main\n"}
 IMAGES = [
     (["busybox:latest", "quay.io/libpod/busybox:latest"], {}, {}),
     (["alpine:latest", "quay.io/libpod/alpine:latest"], {}, {"Labels": {"for": "suites"}}),
-    (["alpine:3.10"], {}, {"Labels": {"for": "docker-py"}}),
+    (["alpine:3.10"], ALPINE, {}),
     (["quay.io/libpod/alpine_labels:latest"], {}, {"Labels": {"for": "podman"}}),
     (["quay.io/libpod/testimage:20200929"], {}, {"WorkingDir": "/data"}),
     (["hello-world:latest", "hello-world:linux"], HELLO, {"Cmd": ["/hello"]}),
@@ -433,6 +435,8 @@ def main():
 def run_suites(names, arguments, scratch):
     home = Path(scratch, "home")
     home.mkdir()
+    # Without this file docker-py keeps contexts in its own directory, where the next run finds them.
+    (home / "config.json").write_text("{}\n")
     environment = {name: value for name, value in os.environ.items() if not name.startswith("DOCKER_")}
     environment |= {"DOCKER_HOST": arguments.host, "DOCKER_CONFIG": str(home), "SCRATCH": scratch}
     engine = set()
@@ -442,6 +446,8 @@ def run_suites(names, arguments, scratch):
     rows, table = [], ["| suite | passed | failed | not applicable | of those that count |", "|---|---|---|---|---|"]
     low = False
     for suite in names:
+        # Some count what there is, and others leave things behind.
+        shell("docker ps -aq | xargs -r docker rm -fv; docker network prune -f", scratch, environment)
         load_images(arguments, environment)
         if arguments.registry and suite == names[0]:
             try:

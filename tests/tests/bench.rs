@@ -1,4 +1,5 @@
-//! `berth bench`: what it leaves where it is ended before it is done, and what it finds of storage.
+//! `berth bench`: what it leaves where it is ended before it is done, and what it finds of storage and
+//! networks.
 
 use std::collections::BTreeSet;
 use std::fs::{self, Permissions};
@@ -8,7 +9,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use berth_tests::cell::Cell;
-use berth_tests::{from_environment, wait};
+use berth_tests::{command_line, from_environment, wait};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
@@ -16,6 +17,13 @@ use serde_json::Value;
 const FIO: &str = r#"#!/bin/sh
 job='{"read":{"iops":1},"write":{"iops":1}}'
 echo "{\"jobs\":[$job,$job,$job,$job,$job]}"
+"#;
+
+/// The same, of `qperf`.
+const QPERF: &str = r#"#!/bin/sh
+for test in tcp_bw:bw udp_bw:recv_bw tcp_lat:latency udp_lat:latency; do
+  printf '%s:\n    %s  =  1 units\n' "${test%:*}" "${test#*:}"
+done
 "#;
 
 #[test]
@@ -48,10 +56,7 @@ fn a_bench_of_storage_leaves_no_container_and_no_volume() {
     let docker = cell.docker(1);
     docker.ok(&["load", "-i", Cell::image_archive("fio").to_str().expect("a text path")]);
     let directory = tempfile::tempdir().expect("a directory");
-    let fio = directory.path().join("fio");
-    fs::write(&fio, FIO).expect("the directory is ours");
-    fs::set_permissions(&fio, Permissions::from_mode(0o755)).expect("the file is ours");
-    let path = format!("{}:{}", directory.path().display(), from_environment("PATH"));
+    let path = with_program(directory.path(), "fio", FIO);
     let bench = || {
         let mut bench = Command::new(from_environment("BERTH_BIN"));
         bench
@@ -79,11 +84,6 @@ fn a_bench_of_storage_leaves_no_container_and_no_volume() {
 
     let whole = bench().stderr(Stdio::inherit()).output().expect("BERTH_BIN names the binary");
     assert!(whole.status.success(), "{whole:?}");
-    let figures = String::from_utf8(whole.stdout).expect("text");
-    let cases = figures.lines().map(|line| {
-        let figure: Value = serde_json::from_str(line).expect("JSON");
-        figure["case"].as_str().expect("a case").to_owned()
-    });
     let expected = [
         "create",
         "first-start",
@@ -94,8 +94,51 @@ fn a_bench_of_storage_leaves_no_container_and_no_volume() {
         "snapshot-mounted",
         "volume",
     ];
-    assert_eq!(cases.collect::<BTreeSet<String>>(), BTreeSet::from(expected.map(str::to_owned)));
+    assert_eq!(cases(whole.stdout), BTreeSet::from(expected.map(str::to_owned)));
     assert_eq!(left(), "");
+}
+
+#[test]
+fn a_bench_of_networks_leaves_no_container_no_network_and_no_rule() {
+    let cell = Cell::up_with("bn", 27400, &["--hosts", "2", "--replicas", "1"]);
+    let docker = cell.docker(1);
+    docker.ok(&["load", "-i", Cell::image_archive("qperf").to_str().expect("a text path")]);
+    let directory = tempfile::tempdir().expect("a directory");
+    let path = with_program(directory.path(), "qperf", QPERF);
+    let bench = Command::new(from_environment("BERTH_BIN"))
+        .args(["bench", "network", "--json", "--networks", "5", "--seconds", "1"])
+        .args(["--pair", "a=h1,h2", "--docker", &docker.host])
+        .envs([("BERTH_API", &cell.api(1)), ("PATH", &path)])
+        .env("DOCKER_CONFIG", &docker.config)
+        .stdin(Stdio::null())
+        .stderr(Stdio::inherit())
+        .output()
+        .expect("BERTH_BIN names the berth binary");
+    assert!(bench.status.success(), "{bench:?}");
+    let expected = ["a-published", "a-same-host", "a-two-hosts", "networks"];
+    assert_eq!(cases(bench.stdout), BTreeSet::from(expected.map(str::to_owned)));
+    assert_eq!(docker.ok(&["ps", "-aq"]), "");
+    assert_eq!(docker.ok(&["network", "ls", "-q", "--filter", "type=custom"]), "");
+    let rules = command_line::json(&cell, 1, &["get", "rules"]);
+    assert!(!rules.to_string().contains("berth-bench"), "{rules}");
+}
+
+/// Puts a program into `directory`, and gives a `PATH` on which it comes first.
+fn with_program(directory: &Path, name: &str, text: &str) -> String {
+    let file = directory.join(name);
+    fs::write(&file, text).expect("the directory is ours");
+    fs::set_permissions(&file, Permissions::from_mode(0o755)).expect("the file is ours");
+    format!("{}:{}", directory.display(), from_environment("PATH"))
+}
+
+/// Of the figures that a bench has printed as JSON.
+fn cases(said: Vec<u8>) -> BTreeSet<String> {
+    let figures = String::from_utf8(said).expect("text");
+    let cases = figures.lines().map(|line| {
+        let figure: Value = serde_json::from_str(line).expect("JSON");
+        figure["case"].as_str().expect("a case").to_owned()
+    });
+    cases.collect()
 }
 
 /// Command lines of those whose configuration lies below `directory`.

@@ -29,7 +29,8 @@ fn the_kernel_obeys(docker: &Docker) {
     claim("capabilities, limits, settings and mounts are those that were asked for");
     let script = "grep -E 'CapEff|NoNewPrivs' /proc/self/status; ulimit -n; cat /proc/sys/net/core/somaxconn; \
                   cat /proc/self/oom_score_adj; id -G; cat /sys/fs/cgroup/pids.max; touch /x; \
-                  df -k /scratch | tail -1; cat /sys/fs/cgroup/cpuset.cpus; grep options /etc/resolv.conf";
+                  df -k /scratch | tail -1; cat /sys/fs/cgroup/cpuset.cpus; grep options /etc/resolv.conf; \
+                  grep far /etc/hosts";
     let options = [
         "run",
         "--rm",
@@ -54,6 +55,8 @@ fn the_kernel_obeys(docker: &Docker) {
         "0",
         "--dns-option",
         "ndots:3",
+        "--add-host",
+        "far:192.0.2.7",
         "--security-opt",
         "no-new-privileges",
         "busybox",
@@ -72,6 +75,7 @@ fn the_kernel_obeys(docker: &Docker) {
         "\n44\n",
         "3072",
         "ndots:3",
+        "192.0.2.7\tfar",
     ] {
         assert!(outcome.stdout.contains(expected), "{expected:?} in {outcome:?}");
     }
@@ -84,9 +88,12 @@ fn the_kernel_obeys(docker: &Docker) {
 }
 
 fn an_init_reaps(docker: &Docker) {
-    claim("--init is process 1, passes signals on and reaps what is left behind");
-    let script = "trap 'exit 7' TERM; (sleep 0.1 &); echo set; while :; do sleep 0.2; done";
-    docker.ok(&["run", "-d", "--init", "--name", "init", "busybox", "sh", "-c", script]);
+    claim(
+        "--init is process 1, passes the container's stop signal on and reaps what is left behind",
+    );
+    let script = "trap 'exit 7' USR1; (sleep 0.1 &); echo set; while :; do sleep 0.2; done";
+    let run = ["run", "-d", "--init", "--stop-signal", "USR1", "--name", "init", "busybox"];
+    docker.ok(&[&run[..], &["sh", "-c", script]].concat());
     wait::until(Duration::from_secs(30), "its trap is set", || {
         let said = docker.ok(&["logs", "init"]);
         if said == "set" { Ok(()) } else { Err(said) }
@@ -131,7 +138,11 @@ fn health_is_checked(docker: &Docker) {
     let log =
         docker.ok(&["inspect", "-f", "{{range .State.Health.Log}}{{.Output}}{{end}}", "well"]);
     assert!(log.contains("looked"), "{log}");
-    assert!(docker.ok(&["ps", "--filter", "health=healthy"]).contains("(healthy)"));
+    // Its node knows before the fleet does.
+    wait::until(Duration::from_secs(60), "docker ps finds it healthy", || {
+        let listed = docker.ok(&["ps", "--filter", "health=healthy"]);
+        if listed.contains("(healthy)") { Ok(()) } else { Err(listed) }
+    });
 }
 
 fn what_runs_is_updated(docker: &Docker) {

@@ -163,7 +163,8 @@ fn services_answer_inside(docker: &Docker) {
 
 fn a_detached_container_lives_its_life(docker: &Docker) {
     claim("-d, --name, ps, inspect, logs, attach, stop, start, kill, wait, rm");
-    let script = "trap 'echo bye; exit 3' TERM; echo up; i=0; while :; do sleep 1; done";
+    let script = "trap 'echo bye; exit 3' TERM; trap 'echo here >&2' USR1; echo up; \
+                  while :; do sleep 1; done";
     let id = docker.ok(&["run", "-d", "--name", "life", "busybox", "sh", "-c", script]);
     assert_eq!(id.len(), 64);
     assert_eq!(docker.ok(&["ps", "--format", "{{.Names}} {{.Image}}"]), "life busybox");
@@ -174,16 +175,22 @@ fn a_detached_container_lives_its_life(docker: &Docker) {
         .stderr(Stdio::piped())
         .spawn()
         .expect("the `docker` client is on PATH");
+    let heard = tempfile::NamedTempFile::new().expect("a file");
     let attached = docker
         .command(&["attach", "--no-stdin", "--sig-proxy=false", "life"])
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
-        .stderr(Stdio::piped())
+        .stderr(heard.reopen().expect("a second handle"))
         .spawn()
         .expect("the `docker` client is on PATH");
     wait::until(Duration::from_secs(30), "the first line is in the log", || {
         let logs = docker.ok(&["logs", "life"]);
         if logs == "up" { Ok(()) } else { Err(logs) }
+    });
+    wait::until(Duration::from_secs(60), "the client is attached", || {
+        docker.ok(&["kill", "-s", "USR1", "life"]);
+        let said = std::fs::read_to_string(heard.path()).map_err(|error| error.to_string())?;
+        if said.contains("here") { Ok(()) } else { Err(said) }
     });
     docker.ok(&["stop", "life"]);
     assert_eq!(finish(follower, "docker logs -f").stdout, "up\nbye\n");

@@ -71,13 +71,19 @@ const PURE_ZONES: &[&str] = &[
     "scheduler/src/placement",
     "scheduler/src/planner",
     "scheduler/src/failover",
+    "scheduler/src/detection",
     "scheduler/src/packing",
     "scheduler/src/balancing",
     "scheduler/src/whatif",
+    "scheduler/src/mobility",
     "node/src/vm/lifecycle",
+    "node/src/vm/migration/course",
     "node/src/assignment_diff",
     "node/src/keeper/decide",
+    "node/src/witness/judge",
     "node/src/hypervisor/qemu/command_line",
+    "node/src/switch/fabric",
+    "node/src/switch/kernel/plan",
     "api/src/docker/translate",
     "simulate/src/history",
 ];
@@ -128,14 +134,12 @@ fn pure_zones_touch_nothing() {
     assert!(wrong.is_empty(), "pure zones must not use:\n{}", wrong.join("\n"));
 }
 
-/// The zone as a folder, or as the one file of that name.
+/// The folder of that name, and the file that stands beside it or alone.
 fn zone_files(zone: &str) -> Vec<PathBuf> {
     let folder = root().join(zone);
-    if folder.is_dir() {
-        return rust_files(&folder);
-    }
-    let file = root().join(format!("{zone}.rs"));
-    if file.is_file() { vec![file] } else { Vec::new() }
+    let mut files = if folder.is_dir() { rust_files(&folder) } else { Vec::new() };
+    files.extend(Some(root().join(format!("{zone}.rs"))).filter(|file| file.is_file()));
+    files
 }
 
 /// Lines of code with their number: no comments, and nothing from `#[cfg(test)]` on, which
@@ -195,6 +199,23 @@ fn no_test_is_switched_off() {
         .map(|file| shown(&file))
         .collect();
     assert!(wrong.is_empty(), "a test that cannot run says so and fails:\n{}", wrong.join("\n"));
+}
+
+/// These crates have one program for all their tests, and a file that it does not name is never run.
+#[test]
+fn no_file_of_tests_is_left_out_of_its_program() {
+    let mut wrong = Vec::new();
+    for folder in ["api/tests", "tests/tests"].map(|folder| root().join(folder)) {
+        let program = read(&folder.join("main.rs"));
+        for file in rust_files(&folder) {
+            let inside = file.strip_prefix(&folder).expect("it was found there").with_extension("");
+            let module = inside.iter().next().expect("a file has a name").to_string_lossy();
+            if module != "main" && !program.contains(&format!("mod {module};")) {
+                wrong.push(shown(&file));
+            }
+        }
+    }
+    assert!(wrong.is_empty(), "name these in the main.rs above them:\n{}", wrong.join("\n"));
 }
 
 #[test]

@@ -96,6 +96,13 @@ fn volumes_are_listed_and_removed(docker: &Docker) {
     assert_eq!(seen, "kept\n8");
     assert_eq!(docker.ok(&["volume", "ls", "-q"]), "mail");
 
+    claim("inspect tells what it takes");
+    wait::until(Duration::from_secs(30), "a host tells it", || {
+        let shown = docker.run(&["volume", "inspect", "-f", "{{.UsageData.Size}}", "mail"]);
+        let takes = shown.stdout.trim().parse::<u64>().is_ok_and(|bytes| bytes > 0);
+        if takes { Ok(()) } else { Err(format!("{shown:?}")) }
+    });
+
     claim("one that is used is not removed, and one without a name goes with its container");
     docker.ok(&["create", "--name", "user", "-v", "mail:/mail", "-v", "/own", "busybox", "true"]);
     assert_eq!(docker.ok(&["volume", "ls", "-q"]).lines().count(), 2);
@@ -104,6 +111,10 @@ fn volumes_are_listed_and_removed(docker: &Docker) {
     docker.ok(&["rm", "-v", "user"]);
     assert_eq!(docker.ok(&["volume", "ls", "-q"]), "mail");
     docker.ok(&["volume", "rm", "mail"]);
+
+    claim("with nocopy a new one stays empty");
+    let bare = ["run", "--rm", "-v", "bare:/var/spool:nocopy", "busybox", "ls", "/var/spool"];
+    assert_eq!(docker.ok(&bare), "lost+found");
 }
 
 fn one_writes_or_several_read(docker: &Docker) {
@@ -188,10 +199,16 @@ fn it_grows_under_its_container(cell: &Cell, docker: &Docker) {
     };
     assert!((40..=64).contains(&mib()), "{} MiB", mib());
     command_line::ok(cell, 2, &["volume", "resize", "small", "256MiB"]);
-    wait::until(Duration::from_secs(60), "it is larger", || {
-        let now = mib();
-        if now > 200 { Ok(()) } else { Err(format!("{now} MiB")) }
-    });
+    let await_more_than = |least: u64| {
+        wait::until(Duration::from_secs(60), "it is larger", || {
+            let now = mib();
+            if now > least { Ok(()) } else { Err(format!("{now} MiB")) }
+        });
+    };
+    await_more_than(200);
+    claim("and by a label, for those who have docker alone");
+    docker.ok(&["volume", "create", "--label", "berth.capacity=384MB", "small"]);
+    await_more_than(300);
     docker.ok(&["rm", "-f", "user"]);
 }
 

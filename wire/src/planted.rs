@@ -54,10 +54,12 @@ pub enum Bug {
     FsyncBelieved,
     /// Whoever starts has its volumes, whoever else writes them.
     VolumesShared,
+    /// Nobody remembers who has which address.
+    LeasesForgotten,
 }
 
 impl Bug {
-    pub const ALL: [Bug; 24] = [
+    pub const ALL: [Bug; 25] = [
         Bug::PromiseBeforeSync,
         Bug::AnswerOfAnother,
         Bug::StaleRead,
@@ -82,6 +84,7 @@ impl Bug {
         Bug::PromiseForgotten,
         Bug::FsyncBelieved,
         Bug::VolumesShared,
+        Bug::LeasesForgotten,
     ];
 }
 

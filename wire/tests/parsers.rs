@@ -118,6 +118,24 @@ fn a_host_hears_a_guest() {
     });
 }
 
+/// The source of a migration sends it.
+#[test]
+fn a_host_goes_on_with_what_another_saved() {
+    let (_, from_guest) = conversation(false);
+    let mut source = Endpoint::host(1..=1);
+    source.reconnected(NONCE);
+    hear(&mut source, &from_guest).unwrap();
+    source.send(b"not taken yet").unwrap();
+    Fuzz::new([source.save().unwrap()]).run(|input| {
+        let mut host = Endpoint::host(1..=1).restore(input).ok_or("it is no endpoint")?;
+        host.reconnected(NONCE);
+        // Whether it fits this guest or not, it must not panic.
+        let _verdict = hear(&mut host, &from_guest);
+        taken(&mut host);
+        Ok::<(), &str>(())
+    });
+}
+
 #[test]
 fn a_guest_hears_a_host() {
     let (from_host, _) = conversation(true);

@@ -27,7 +27,7 @@ const FUZZ_TESTS: &str = "binary(parsers) | test(/(^|::)parsers::/) | package(be
 const FUZZ_TESTS_A_PROCESSOR: usize = 4;
 
 /// What a first run of the tests writes, and one that builds on it.
-const FRESH_GIB: u64 = 20;
+const FRESH_GIB: u64 = 15;
 const BUILT_GIB: u64 = 6;
 
 pub struct Workspace {
@@ -101,6 +101,19 @@ impl Workspace {
         succeed(cargo.args(["--example=storms", "--", "1", &count.to_string()]))
     }
 
+    /// Holds the agent to its promises in guests of its own; see `guest/examples/real_guest`.
+    /// `busybox` is the unpacked package. Consoles and logs stay until the next time.
+    pub fn run_guest_cases(
+        &self,
+        busybox: &Path,
+        environment: &[(String, OsString)],
+    ) -> Result<()> {
+        let agent = self.build_guest()?;
+        let mut cargo = self.cargo(["run", "--package=berth-guest", "--example=real_guest", "--"]);
+        cargo.arg(agent).arg(busybox).arg(self.target.join("tmp/guest"));
+        succeed(cargo.envs(environment.iter().map(|(name, value)| (name, value))))
+    }
+
     pub fn check_format(&self) -> Result<()> {
         succeed(&mut self.cargo(["fmt", "--all", "--check"]))
     }
@@ -164,10 +177,11 @@ fn test_runs(nextest: bool, options: &TestOptions) -> Vec<Vec<String>> {
     let mut fuzzing = selecting(FUZZ_TESTS.to_owned());
     fuzzing.push(format!("--test-threads={}", processors * FUZZ_TESTS_A_PROCESSOR));
     vec![
-        fuzzing,
-        selecting(format!("not ({FUZZ_TESTS})")),
         // Nextest does not run the examples in documentation.
         words("test --workspace --doc --quiet"),
+        fuzzing,
+        // Last, so that what failed of them stands at the end of a long log.
+        selecting(format!("not ({FUZZ_TESTS})")),
     ]
 }
 
@@ -184,7 +198,7 @@ mod tests {
     #[test]
     fn with_nextest_parsers_have_a_run_of_their_own_and_nothing_is_left_out() {
         let runs = check(true, false, &[]);
-        let [parsers, others, documentation] = &runs[..] else { panic!("{runs:?}") };
+        let [documentation, parsers, others] = &runs[..] else { panic!("{runs:?}") };
         let run = "nextest run --workspace --profile default -E";
         assert!(parsers.starts_with(&format!("{run} {FUZZ_TESTS} --test-threads=")), "{parsers}");
         assert_eq!(*others, format!("{run} not ({FUZZ_TESTS})"));

@@ -12,6 +12,7 @@ mod assets;
 mod bench_etcd;
 mod cache;
 mod cargo;
+mod compose;
 mod elf;
 mod images;
 mod initramfs;

@@ -32,6 +32,14 @@ pub fn find(program: &str) -> Option<PathBuf> {
 pub fn command(program: impl AsRef<std::ffi::OsStr>) -> Command {
     let mut command = Command::new(program);
     command.env("PATH", search_path());
+    // Cargo told us these of our own package. Build scripts that watch them would run again, and all that stands
+    // on them be compiled again, each time that Cargo is called by hand in between.
+    for (name, _) in env::vars_os() {
+        let text = name.to_string_lossy();
+        if text.starts_with("CARGO_PKG_") || text.starts_with("CARGO_MANIFEST_") {
+            command.env_remove(&name);
+        }
+    }
     command
 }
 

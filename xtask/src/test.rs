@@ -2,10 +2,10 @@
 //!
 //! The tests that start processes and guests learn by environment variables where things are:
 //! `BERTH_BIN` the binary, `BERTH_ASSETS` kernel and initramfs, `BERTH_IMAGES` the directory of image
-//! archives, `PROMETHEUS`, `PROMTOOL`, `DOCKER_REGISTRY` and `SCHEMATHESIS` these programs, `NFS_GANESHA` the
-//! directories of an NFS server's packages, `PATH` with a docker command line, `BERTH_FUZZ` for how many
-//! seconds made-up bytes are thrown at each parser, `BERTH_LONG=1` with `--long`, and for the test that needs
-//! it then `BERTH_PREVIOUS`, the binary of the previous release.
+//! archives, `PROMETHEUS`, `PROMTOOL`, `DOCKER_REGISTRY`, `DOCKER_COMPOSE` (the plugin) and `SCHEMATHESIS`
+//! these programs, `NFS_GANESHA` the directories of an NFS server's packages, `PATH` with a docker command
+//! line, `BERTH_FUZZ` for how many seconds made-up bytes are thrown at each parser, `BERTH_LONG=1` with
+//! `--long`, and for the test that needs it then `BERTH_PREVIOUS`, the binary of the previous release.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -17,6 +17,7 @@ use crate::arguments::TestOptions;
 use crate::assets;
 use crate::cache::Cache;
 use crate::cargo::{Profile, Workspace};
+use crate::compose;
 use crate::images;
 use crate::packages::{self, Apt};
 use crate::process::search_path;
@@ -70,6 +71,10 @@ fn all(steps: &mut Steps, install: bool, options: &TestOptions) -> Result<()> {
     steps.step("lints", "see the messages above", || workspace.check_lints())?;
     environment.push(berth(steps, &workspace)?);
     if options.long && options.filters.is_empty() {
+        steps.step("guest cases", "guest/README.md says how to run a failed one alone", || {
+            let busybox = Apt::new(install).unpacked(&Cache::open()?, "busybox-static", false)?;
+            workspace.run_guest_cases(&busybox, &environment)
+        })?;
         steps.step("storms", "the last line names the seed that failed", || {
             workspace.run_storms(STORMS)
         })?;
@@ -97,6 +102,10 @@ fn surroundings(
         steps.step("schemathesis", "the Python index must be reachable the first time", || {
             schemathesis::prepare(&cache)
         })?;
+    let compose =
+        steps.step("compose", "Debian's archive must be reachable the first time", || {
+            compose::prepare(&cache)
+        })?;
     let assets = assets::prepare(steps, workspace, &cache, &apt, false)?;
     let images =
         steps.step("images", "Debian's archive must be reachable the first time", || {
@@ -108,6 +117,7 @@ fn surroundings(
         ("PROMETHEUS".to_owned(), borrowed.prometheus.into()),
         ("PROMTOOL".to_owned(), borrowed.promtool.into()),
         ("DOCKER_REGISTRY".to_owned(), borrowed.registry.into()),
+        ("DOCKER_COMPOSE".to_owned(), compose.into()),
         ("NFS_GANESHA".to_owned(), borrowed.nfs_server),
         ("SCHEMATHESIS".to_owned(), schemathesis.into()),
         ("PATH".to_owned(), borrowed.path),

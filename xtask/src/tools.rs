@@ -46,6 +46,8 @@ pub fn to_test() -> Vec<Tool> {
     tools.extend(to_make_images());
     tools.push(tool("unsquashfs", "squashfs-tools", "reads the disks that berth makes of images"));
     tools.push(tool("git", "git", "has the sources of the last release"));
+    tools.push(tool("perl", "perl-base", "speaks with containers from outside"));
+    tools.push(tool("docker-compose", "docker-compose", "is Compose as it was before the plugin"));
     tools.push(tool(
         "virtualenv",
         "virtualenv",

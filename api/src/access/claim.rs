@@ -2,7 +2,8 @@
 //!
 //! A plain connection comes from this machine, and whoever can make one is its user. That does not
 //! hold for what others send through them: a page in their browser (`Origin`; or a name that was
-//! made to lead here, in `Host`), or a proxy. Those are nobody until they show something.
+//! made to lead here, in `Host`), or a proxy. Those are nobody until they show something. Programs
+//! send an `Origin`, too, where they open a websocket, and it tells them from pages.
 
 use super::Denied;
 use berth_model::certificate::{Certificate, Holder};
@@ -70,20 +71,40 @@ fn bearer(authorization: &str) -> Option<&str> {
 }
 
 fn is_of_a_program_here<'a>(header: impl Fn(&str) -> Option<&'a str>) -> bool {
-    header("origin").is_none()
+    header("origin").is_none_or(|origin| is_own_websocket(origin, &header))
         && header("host").is_none_or(is_name_of_this_machine)
         && PASSED_ON.iter().all(|name| header(name).is_none())
 }
 
+/// Whether it comes from where it goes to. Of pages, only one that was loaded from this listener
+/// could say so, and there are none; one of another server cannot come to have its origin, for no
+/// name server is asked for that. Nor can a page ask for an upgrade but with a websocket.
+fn is_own_websocket<'a>(origin: &str, header: impl Fn(&str) -> Option<&'a str>) -> bool {
+    let Some(host) = header("host") else { return false };
+    let is_websocket = |protocol: &str| protocol.eq_ignore_ascii_case("websocket");
+    header("upgrade").is_some_and(is_websocket)
+        && is_address_or_localhost(name(host))
+        && origin.strip_prefix("http://").is_some_and(|from| from.eq_ignore_ascii_case(host))
+}
+
 /// An address, or a name that no name server outside is asked for.
 fn is_name_of_this_machine(host: &str) -> bool {
+    let name = name(host);
+    is_address_or_localhost(name) || !name.contains('.')
+}
+
+fn is_address_or_localhost(name: &str) -> bool {
+    let lower = name.to_ascii_lowercase();
+    name.parse::<IpAddr>().is_ok() || lower == "localhost" || lower.ends_with(".localhost")
+}
+
+/// Without port and brackets.
+fn name(host: &str) -> &str {
     let name = match host.rsplit_once(':') {
         Some((name, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => name,
         Some(_) | None => host,
     };
-    let address = name.trim_start_matches('[').trim_end_matches(']');
-    let is_address = address.parse::<IpAddr>().is_ok();
-    is_address || !name.contains('.') || name.to_ascii_lowercase().ends_with(".localhost")
+    name.trim_start_matches('[').trim_end_matches(']')
 }
 
 #[cfg(test)]
@@ -146,6 +167,26 @@ mod tests {
             assert_eq!(local(&[(name, "x")]), "Nobody", "{name}");
         }
     }
+
+    #[test]
+    fn a_websocket_of_a_program_comes_from_where_it_goes_to() {
+        let check = |host: &str, origin: &str, upgrade: &str| {
+            let headers = [("host", host), ("origin", origin), ("upgrade", upgrade)];
+            claim(&Connection::Local, &headers)
+        };
+        for host in ["127.0.0.1:7101", "[::1]:7101", "localhost:7101", "localhost"] {
+            let own = format!("http://{host}");
+            assert_eq!(check(host, &own, "websocket"), "Local", "{host}");
+            assert_eq!(check(host, &own, "tcp"), "Nobody", "{host}");
+            for other in ["http://127.0.0.1:80", "https://localhost:7101", "null", ""] {
+                assert_eq!(check(host, other, "websocket"), "Nobody", "{other} to {host}");
+            }
+        }
+        // Names that a name server could have made to lead here.
+        for host in ["evil.example:7101", "docker:7101"] {
+            assert_eq!(check(host, &format!("http://{host}"), "websocket"), "Nobody", "{host}");
+        }
+    }
 }
 
 #[cfg(test)]
@@ -153,13 +194,14 @@ mod parsers {
     use super::*;
     use berth_fuzz::Fuzz;
 
-    const HEADERS: [&str; 4] = ["authorization", "host", "origin", "via"];
+    const HEADERS: [&str; 5] = ["authorization", "host", "origin", "upgrade", "via"];
 
     /// The values of headers, one a line; an empty one is not sent.
     #[test]
     fn what_a_request_shows() {
         let token = format!("Bearer {}", Credential::random(&mut rand::rng()).reveal());
-        let seeds = [token, "\n127.0.0.1:7101".to_owned(), "\n[::1]:80".to_owned()];
+        let websocket = "\nlocalhost:80\nhttp://localhost:80\nwebsocket".to_owned();
+        let seeds = [token, "\n127.0.0.1:7101".to_owned(), "\n[::1]:80".to_owned(), websocket];
         let words = ["\n", ":", "[", "]", ".localhost", "evil.example", "Bearer ", "\u{130}"];
         Fuzz::new(seeds.map(String::into_bytes)).with_words(&words).run(|input| {
             let text = String::from_utf8_lossy(input);

@@ -95,6 +95,7 @@ async fn respond(
         Served::By(endpoint) => endpoint,
         Served::NotYet(reason) => return (route, answer::error(&DockerError::not_yet(reason))),
         Served::Never(reason) => return (route, answer::error(&DockerError::not_yet(reason))),
+        Served::Absent(reason) => return (route, answer::error(&DockerError::unavailable(reason))),
     };
     let claim = claim(&peer, &request);
     let caller = match admit(&docker, claim, endpoint).await {
@@ -163,7 +164,7 @@ async fn dispatch(endpoint: Endpoint, call: Call) -> Result<Answer, DockerError>
         Endpoint::Distribution => images::registry::distribution(&call).await,
         Endpoint::ImageSearch => images::registry::search(&call).await,
         Endpoint::Commit => images::make::commit(call).await,
-        Endpoint::ContainerExport => containers::errand::export(&call).await,
+        Endpoint::ContainerExport => containers::errand::export(call).await,
         Endpoint::ContainerList => containers::show::list(&call).await,
         Endpoint::ContainerCreate => containers::create::create(call).await,
         Endpoint::ContainerInspect => containers::show::inspect(&call).await,
@@ -185,7 +186,7 @@ async fn dispatch(endpoint: Endpoint, call: Call) -> Result<Answer, DockerError>
         Endpoint::ContainerRename => containers::change::rename(&call).await,
         Endpoint::ContainerUpdate => containers::update::update(call).await,
         Endpoint::ContainerPrune => containers::prune::prune(&call).await,
-        Endpoint::NetworkPrune => networks::prune(&call),
+        Endpoint::NetworkPrune => networks::prune::prune(&call).await,
         Endpoint::BuildPrune => disk_use::prune_builds(&call),
         Endpoint::VolumeList => volumes::list(&call).await,
         Endpoint::VolumeCreate => volumes::create::create(call).await,
@@ -193,8 +194,12 @@ async fn dispatch(endpoint: Endpoint, call: Call) -> Result<Answer, DockerError>
         Endpoint::VolumeDelete => volumes::delete(&call).await,
         Endpoint::VolumePrune => volumes::prune(&call).await,
         Endpoint::DiskUse => disk_use::show(&call).await,
-        Endpoint::NetworkList => networks::list(&call).await,
-        Endpoint::NetworkInspect => networks::inspect(&call).await,
+        Endpoint::NetworkList => networks::show::list(&call).await,
+        Endpoint::NetworkInspect => networks::show::inspect(&call).await,
+        Endpoint::NetworkCreate => networks::create::create(call).await,
+        Endpoint::NetworkDelete => networks::prune::delete(&call).await,
+        Endpoint::NetworkConnect => networks::connect::connect(call).await,
+        Endpoint::NetworkDisconnect => networks::connect::disconnect(call).await,
         Endpoint::ContainerArchiveInfo | Endpoint::ContainerArchiveRead => {
             containers::errand::read_archive(call).await
         }

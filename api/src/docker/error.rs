@@ -40,6 +40,10 @@ impl DockerError {
         Self::new(StatusCode::NOT_IMPLEMENTED, message)
     }
 
+    pub fn forbidden(message: impl Into<String>) -> Self {
+        Self::new(StatusCode::FORBIDDEN, message)
+    }
+
     pub fn internal(message: impl Into<String>) -> Self {
         Self::new(StatusCode::INTERNAL_SERVER_ERROR, message)
     }
@@ -50,6 +54,10 @@ impl DockerError {
 
     pub fn no_such_container(name: &str) -> Self {
         Self::not_found(format!("No such container: {name}"))
+    }
+
+    pub fn no_such_network(name: &str) -> Self {
+        Self::not_found(format!("network {name} not found"))
     }
 
     pub fn no_such_exec(name: &str) -> Self {
@@ -145,6 +153,7 @@ impl From<Rejection> for DockerError {
             | Rejection::NoSuchDatastore(_)
             | Rejection::NoSuchReservation(_)
             | Rejection::NoSuchRule(_)
+            | Rejection::NoSuchNetwork(_)
             | Rejection::NoSuchToken(_) => Self::not_found(text),
             Rejection::TokenEnded | Rejection::CertificateRevoked => {
                 Self::new(StatusCode::UNAUTHORIZED, text)
@@ -171,7 +180,13 @@ impl From<Rejection> for DockerError {
             | Rejection::LevelTooLow { .. }
             | Rejection::VolumeHeld { .. }
             | Rejection::VolumeBusy { .. }
+            | Rejection::AddressTaken { .. }
+            | Rejection::NetworkFull { .. }
+            | Rejection::Immovable { .. }
+            | Rejection::Migrating { .. }
             | Rejection::KeyReused => Self::conflict(text),
+            Rejection::SubnetTaken { .. } => Self::forbidden(text),
+            Rejection::PortTaken { .. } => Self::internal(text),
             Rejection::NotBootstrapped | Rejection::DeadlinePassed | Rejection::RollCall { .. } => {
                 Self::unavailable(text)
             }
@@ -211,9 +226,9 @@ impl From<StreamError> for DockerError {
             StreamError::Refused(StreamRefusal::TooMany) => {
                 Self::new(StatusCode::TOO_MANY_REQUESTS, error.to_string())
             }
-            StreamError::Refused(StreamRefusal::UnknownScheduler(_)) | StreamError::Older(_) => {
-                Self::unavailable(error.to_string())
-            }
+            StreamError::Refused(StreamRefusal::UnknownScheduler(_))
+            | StreamError::Older(_)
+            | StreamError::Moved { .. } => Self::unavailable(error.to_string()),
             StreamError::Registry { trouble: RegistryTrouble::Missing, .. } => {
                 Self::not_found(error.to_string())
             }

@@ -1,11 +1,13 @@
 //! What a client means by a name: a container by id, name or the start of its id; an image by
-//! reference or id.
+//! reference or id; a network by id, name or the start of its id.
 
 use super::call::View;
 use super::error::DockerError;
 use super::translate::container::Surroundings;
+use super::translate::network::{self, Listed};
 use super::translate::reference::{self, Reference};
 use super::volumes::show;
+use berth_model::network::Linked;
 use berth_model::{ContainerVm, Host, Image, VmState};
 use berth_scheduler::fleet::Prefixed;
 
@@ -64,6 +66,27 @@ impl View {
         }
     }
 
+    pub fn networks(&self) -> Vec<Listed<'_>> {
+        let kept = self.fleet.networks_of(self.endpoint);
+        network::all(self.endpoint, kept, self.fleet.knows_networks())
+    }
+
+    pub fn network(&self, wanted: &str) -> Result<Listed<'_>, DockerError> {
+        let all = self.networks();
+        let named = all.iter().find(|network| network.id.to_string() == wanted);
+        if let Some(found) = named.or_else(|| all.iter().find(|network| network.name == wanted)) {
+            return Ok(*found);
+        }
+        let starts = |it: &&Listed<'_>| !wanted.is_empty() && it.id.to_string().starts_with(wanted);
+        match all.iter().filter(starts).collect::<Vec<_>>()[..] {
+            [found] => Ok(*found),
+            [] => Err(DockerError::no_such_network(wanted)),
+            [..] => Err(DockerError::bad(format!(
+                "network {wanted} is ambiguous: several ids start with it"
+            ))),
+        }
+    }
+
     /// What is shown beside a container VM.
     pub fn around<'a>(&'a self, vm: &ContainerVm) -> Surroundings<'a> {
         let host: Option<&Host> = vm
@@ -75,12 +98,21 @@ impl View {
         let datastore = vm.datastore.and_then(|id| self.fleet.datastore(id));
         let mounted = vm.spec.mounted();
         let volumes = mounted.keys().filter_map(|id| self.fleet.volume(*id));
+        let nics =
+            vm.spec.network.attachments().map_or(&[][..], |attached| attached.nics.as_slice());
+        let linked = nics.iter().flat_map(|nic| &nic.links);
+        let linked = linked.filter_map(|(_, linked)| match linked {
+            Linked::Container(id) => self.fleet.container(*id),
+            Linked::Named(_) => None,
+        });
         Surroundings {
             host,
             cluster: host.and_then(|h| self.fleet.cluster(h.cluster)).map(|c| c.name.as_str()),
             datastore: datastore.map(|datastore| datastore.name.as_str()),
             image: self.fleet.image(self.endpoint, vm.spec.image),
             volumes: volumes.map(|found| (found, show::mountpoint(&self.fleet, found))).collect(),
+            networks: nics.iter().filter_map(|nic| self.fleet.network(nic.network)).collect(),
+            linked: linked.map(|vm| (vm.id, vm.name.as_str())).collect(),
         }
     }
 }

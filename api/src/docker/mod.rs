@@ -25,6 +25,7 @@ mod networks;
 mod parsers;
 mod peer;
 mod query;
+mod request_line;
 mod routes;
 mod server;
 mod system;

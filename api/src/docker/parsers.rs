@@ -5,6 +5,7 @@ use super::containers::answers::{Answer, Changes, Processes};
 use super::containers::packed::Packing;
 use super::fields;
 use super::query::Query;
+use super::request_line::Place;
 use super::routes;
 use super::translate::container::tests::{running, vm};
 use super::translate::detach::DetachKeys;
@@ -135,6 +136,28 @@ fn targets() {
         let query = Query::read(&endpoint, query).map_err(|error| error.message)?;
         let filters = Filters::parse(query.text("filters"), &["label"]);
         filters.map(drop).map_err(|error| error.to_string())
+    });
+}
+
+/// They come out the same, whole or in pieces.
+#[test]
+fn request_lines() {
+    let seeds = [
+        "GET /a?filters={\"b\":[\"c\"]} HTTP/1.1\r\nIf-Match: \"d\"\r\n\r\n",
+        "\r\nPOST /a?b=<c> HTTP/1.1\n\n{\"d\":\"<e>\"}",
+    ];
+    let seeds = seeds.map(|seed| seed.as_bytes().to_vec());
+    let words = ["\"", "<", "\r", "\n", "\r\n\r\n"];
+    Fuzz::new(seeds).with_words(&words).run(|input| -> Result<(), String> {
+        let read = |pieces: std::slice::Chunks<'_, u8>| {
+            let (mut place, mut read) = (Place::Before(0), Vec::new());
+            for piece in pieces {
+                read.extend(place.pass(piece).unwrap_or_else(|| piece.to_vec()));
+            }
+            (place, read)
+        };
+        assert_eq!(read(input.chunks(1 + input.len())), read(input.chunks(1 + input.len() / 3)));
+        Ok(())
     });
 }
 

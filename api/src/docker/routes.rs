@@ -14,6 +14,9 @@ pub enum Served {
     NotYet(&'static str),
     /// Will not be there.
     Never(&'static str),
+    /// There is nothing that it could act on, as with an engine that has none: clients ask for it
+    /// to tidy up, and take that for done.
+    Absent(&'static str),
 }
 
 /// An endpoint that is served.
@@ -71,6 +74,10 @@ pub enum Endpoint {
     ExecInspect,
     NetworkList,
     NetworkInspect,
+    NetworkCreate,
+    NetworkDelete,
+    NetworkConnect,
+    NetworkDisconnect,
     VolumeList,
     VolumeCreate,
     VolumeInspect,
@@ -130,6 +137,10 @@ impl Endpoint {
             | Endpoint::ContainerRename
             | Endpoint::ContainerUpdate
             | Endpoint::ContainerPrune
+            | Endpoint::NetworkCreate
+            | Endpoint::NetworkDelete
+            | Endpoint::NetworkConnect
+            | Endpoint::NetworkDisconnect
             | Endpoint::NetworkPrune
             | Endpoint::VolumeCreate
             | Endpoint::VolumeDelete
@@ -145,13 +156,14 @@ impl Endpoint {
     }
 }
 
-use Served::{By, Never, NotYet};
+use Served::{Absent, By, Never, NotYet};
 
 const BUILD: &str = "docker build is not supported yet; build elsewhere, then docker save and docker load the image";
-const NETWORKS: &str = "networks of one's own are not supported yet; there are bridge and none";
 const SWARM: &str = "swarm mode is not supported: berth places containers itself, see /v1";
-const PLUGINS: &str = "plugins are not supported";
-const CLUSTER_VOLUMES: &str = "cluster volumes are not supported; berth volume resize makes a volume larger, and \
+const PLUGINS: &str =
+    "plugins are not supported; berth has its own volumes, networks and log drivers";
+const CLUSTER_VOLUMES: &str = "cluster volumes are not supported; docker volume create --label \
+                               berth.capacity=SIZE NAME makes a volume larger, and \
                                berth volume label gives it other labels";
 
 /// Method, path as in the document, and who serves it.
@@ -215,10 +227,10 @@ pub const ROUTES: &[(&str, &str, Served)] = &[
     ("POST", "/volumes/prune", By(Endpoint::VolumePrune)),
     ("GET", "/networks", By(Endpoint::NetworkList)),
     ("GET", "/networks/{id}", By(Endpoint::NetworkInspect)),
-    ("DELETE", "/networks/{id}", NotYet(NETWORKS)),
-    ("POST", "/networks/create", NotYet(NETWORKS)),
-    ("POST", "/networks/{id}/connect", NotYet(NETWORKS)),
-    ("POST", "/networks/{id}/disconnect", NotYet(NETWORKS)),
+    ("DELETE", "/networks/{id}", By(Endpoint::NetworkDelete)),
+    ("POST", "/networks/create", By(Endpoint::NetworkCreate)),
+    ("POST", "/networks/{id}/connect", By(Endpoint::NetworkConnect)),
+    ("POST", "/networks/{id}/disconnect", By(Endpoint::NetworkDisconnect)),
     ("POST", "/networks/prune", By(Endpoint::NetworkPrune)),
     ("GET", "/plugins", Never(PLUGINS)),
     ("GET", "/plugins/privileges", Never(PLUGINS)),
@@ -238,7 +250,7 @@ pub const ROUTES: &[(&str, &str, Served)] = &[
     ("GET", "/swarm", Never(SWARM)),
     ("POST", "/swarm/init", Never(SWARM)),
     ("POST", "/swarm/join", Never(SWARM)),
-    ("POST", "/swarm/leave", Never(SWARM)),
+    ("POST", "/swarm/leave", Absent("This node is not part of a swarm")),
     ("POST", "/swarm/update", Never(SWARM)),
     ("GET", "/swarm/unlockkey", Never(SWARM)),
     ("POST", "/swarm/unlock", Never(SWARM)),

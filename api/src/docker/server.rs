@@ -6,13 +6,14 @@
 use super::Docker;
 use super::call;
 use super::peer::Peer;
+use super::request_line;
 use super::takeover;
 use crate::access::{self, Connection};
 use crate::listener::{Listener, ServeError, Serving, stopped};
 use berth_wire::keepalive;
 use berth_wire::strangers::{Stranger, Strangers};
 use berth_wire::tls::{Peer as CertifiedPeer, Tls};
-use hyper::body::Incoming;
+use hyper::body::{Body as _, Incoming};
 use hyper::header::{CONNECTION, HeaderValue};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
@@ -133,12 +134,18 @@ where
     let (peer, asked) = (Arc::new(peer), Arc::new(Notify::new()));
     let first = asked.clone();
     let (takeover, mut askers) = takeover::channel();
+    let (stream, answered) = request_line::lenient(stream);
     let service = service_fn(move |mut request: Request<Incoming>| {
         let (docker, peer) = (docker.clone(), peer.clone());
+        let (takeover, answered) = (takeover.clone(), answered.clone());
+        let length = request.body().size_hint().exact();
         first.notify_one();
         request.extensions_mut().insert(takeover.clone());
         Box::pin(async move {
             let mut response = call::answer(docker, peer.clone(), request).await;
+            if !takeover.is_asked() {
+                answered.tell(length);
+            }
             if response.status() == StatusCode::UNAUTHORIZED || peer.is_stranger() {
                 // Who has shown nothing keeps no place.
                 response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));

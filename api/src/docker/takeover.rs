@@ -55,6 +55,13 @@ pub fn ask(request: &Request<Incoming>) -> Taking {
     Taking(taking)
 }
 
+impl Takeover {
+    /// Whether the connection is taken over once the answer is out.
+    pub fn is_asked(&self) -> bool {
+        self.0.capacity() == 0
+    }
+}
+
 impl Asker {
     pub fn give(self, io: impl Io + 'static, early: Bytes) {
         if self.0.send(Taken { early, io: Box::new(io) }).is_err() {

@@ -65,7 +65,7 @@ pub(super) fn of_container(vm: &ContainerVm, deed: Deed) -> Told {
         id: vm.id,
         name: vm.name.clone(),
         image: vm.spec.image_reference.clone(),
-        network: vm.spec.network,
+        network: vm.spec.network.kind(),
         labels: vm.spec.labels.clone(),
     };
     Told { subject, deed }

@@ -51,7 +51,7 @@ async fn get(call: Call) -> Result<HttpResponse, Problem> {
             applied: status.applied,
         },
         container_vms: counts.map(|(name, count)| ((*name).to_owned(), count)).collect(),
-        placements: fleet.reservations().count() as u64,
+        placements: (fleet.reservations().len() - fleet.migrations().len()) as u64,
         build: env!("CARGO_PKG_VERSION").to_owned(),
         feature_level: fleet.feature_level().0,
         roll_call: roll_call(fleet),

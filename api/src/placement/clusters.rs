@@ -141,7 +141,7 @@ async fn create(call: Call) -> Result<HttpResponse, Problem> {
     let wish = Wish::read(&call);
     let wanted: ClusterRequest = call.body()?;
     let reading = reading(&call).await?;
-    let policy = policies::policy(&reading.fleet, wanted.policy)?;
+    let policy = policies::policy_of_new(&reading.fleet, wanted.policy)?;
     let id = ClusterId::from_bytes(wish.derive_short("cluster id"));
     let create = CommandBody::CreateCluster { id, name: wanted.name, policy };
     let api = &call.api;

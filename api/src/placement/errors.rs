@@ -249,7 +249,8 @@ impl From<Rejection> for Problem {
             | Rejection::NoSuchReservation(_)
             | Rejection::NoSuchRule(_)
             | Rejection::NoSuchToken(_)
-            | Rejection::NoSuchVolume(_) => Kind::NotFound,
+            | Rejection::NoSuchVolume(_)
+            | Rejection::NoSuchNetwork(_) => Kind::NotFound,
             Rejection::TokenEnded | Rejection::CertificateRevoked => Kind::Unauthenticated,
             Rejection::NameTaken { .. } => Kind::NameTaken,
             Rejection::Invalid { .. } => Kind::Contradiction,
@@ -266,12 +267,18 @@ impl From<Rejection> for Problem {
             | Rejection::NotDisplaceable(_)
             | Rejection::OtherReservation(_)
             | Rejection::Overtaken { .. }
+            | Rejection::Immovable { .. }
+            | Rejection::Migrating { .. }
             | Rejection::LevelTooLow { .. } => Kind::Conflict,
             Rejection::QuotaExceeded { .. } => Kind::QuotaExceeded,
             Rejection::InUse { .. }
             | Rejection::ReplicaShows { .. }
             | Rejection::VolumeHeld { .. }
-            | Rejection::VolumeBusy { .. } => Kind::InUse,
+            | Rejection::VolumeBusy { .. }
+            | Rejection::SubnetTaken { .. }
+            | Rejection::AddressTaken { .. }
+            | Rejection::NetworkFull { .. }
+            | Rejection::PortTaken { .. } => Kind::InUse,
             Rejection::ConditionFailed { .. } => Kind::ConditionFailed,
             Rejection::KeyReused => Kind::KeyReused,
             Rejection::NotBootstrapped => Kind::NoLeader,

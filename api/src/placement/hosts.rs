@@ -20,6 +20,18 @@ const NAME: Parameter = Parameter::path("host", bounds::NAME, "Name or id of a h
 /// A silent one, so that the example can be tried.
 const SILENT: Parameter = Parameter::path("host", bounds::NAME, "Name or id of a host.", "lost");
 
+const CONDITIONS: &[&str] = &[
+    "connected",
+    "maintenance",
+    "suspect",
+    "agent-down",
+    "partitioned",
+    "isolated",
+    "dead",
+    "unheard",
+    "datastore-lost",
+];
+
 const ONE: Answer = Answer {
     status: 200,
     summary: "The host.",
@@ -44,6 +56,7 @@ pub const OPERATIONS: &[Operation] = &[
                     Shape::Word(&["connected", "silent"]),
                     "In this state alone.",
                 ),
+                Parameter::query("condition", Shape::Word(CONDITIONS), "In this condition alone."),
                 Parameter::query("maintenance", Shape::Truth, "In maintenance, or not."),
                 fields(schema_of::<HostView>),
             ],
@@ -134,6 +147,7 @@ async fn list(call: Call) -> Result<HttpResponse, Problem> {
         };
         cluster.is_none_or(|cluster| cluster == host.cluster)
             && state.is_none_or(|state| state == found)
+            && call.text("condition").is_none_or(|word| word == show::condition(fleet, host).0)
             && maintenance.is_none_or(|_| call.truth("maintenance") == host.maintenance)
     };
     let list = Page::read(&call, fleet)?.of(

@@ -61,7 +61,7 @@ pub fn volume_store<'a>(
 
 pub fn reservation<'a>(fleet: &'a Fleet, id: &str) -> Result<&'a Reservation, Problem> {
     let found = id.parse().ok().and_then(|id| fleet.reservation(id));
-    found.ok_or_else(|| missing("placement", id))
+    found.filter(|held| !held.is_for_migration()).ok_or_else(|| missing("placement", id))
 }
 
 pub fn token<'a>(fleet: &'a Fleet, name: &str) -> Result<&'a Token, Problem> {

@@ -11,11 +11,13 @@
 //! not known is an error that names it. What the document says is what is checked: both are made
 //! from one table and from the views.
 
+mod availability;
 mod backup;
 mod call;
 mod capacity;
 mod cell;
 mod clusters;
+mod container_networks;
 mod container_vms;
 mod datastores;
 mod document;
@@ -26,9 +28,11 @@ mod fields;
 mod health;
 mod hosts;
 mod images;
+mod incidents;
 mod join;
 mod lookup;
 mod middleware;
+mod migrations;
 mod networks;
 mod nfs;
 mod operation;

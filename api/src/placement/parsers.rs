@@ -13,9 +13,10 @@ use actix_web::test::TestRequest;
 use berth_fuzz::Fuzz;
 use berth_model::token::JoinToken;
 use berth_model::view::{
-    CapacityRequest, ClusterRequest, ContainerVmRequest, DatastoreChange, DrainRequest,
-    EndpointPatch, EndpointRequest, EndpointSettings, ExtendRequest, HostPatch, JoinRequest,
-    PlacementRequest, PolicyRequest, ReplicaRequest, RevocationRequest, RulePut, RuleRequest,
+    AvailabilityPatch, CapacityRequest, ClusterRequest, ContainerNetworkRequest,
+    ContainerVmRequest, DatastoreChange, DrainRequest, EndpointPatch, EndpointRequest,
+    EndpointSettings, ExtendRequest, HostPatch, JoinRequest, MigrationRequest, PlacementRequest,
+    PolicyRequest, ReplicaRequest, RevocationRequest, RulePut, RuleRequest, ShutdownRequest,
     StopRequest, TokenRequest, VolumeAdoption, VolumeChange, VolumeJobRequest,
     VolumeScheduleRequest, VolumeStoreRequest, WhatIfRequest,
 };
@@ -31,7 +32,7 @@ fn read<T: DeserializeOwned>(body: &[u8]) -> Result<(), String> {
 }
 
 /// Operations by id, and the type of each one's body.
-const READERS: [(&str, Reader); 26] = [
+const READERS: [(&str, Reader); 30] = [
     ("askCapacity", read::<CapacityRequest>),
     ("createCluster", read::<ClusterRequest>),
     ("createContainerVm", read::<ContainerVmRequest>),
@@ -58,6 +59,10 @@ const READERS: [(&str, Reader); 26] = [
     ("startVolumeJob", read::<VolumeJobRequest>),
     ("putVolumeSchedule", read::<VolumeScheduleRequest>),
     ("drainDatastore", read::<DrainRequest>),
+    ("putContainerNetwork", read::<ContainerNetworkRequest>),
+    ("patchAvailability", read::<AvailabilityPatch>),
+    ("shutDownHost", read::<ShutdownRequest>),
+    ("migrateContainerVm", read::<MigrationRequest>),
 ];
 
 #[test]

@@ -200,7 +200,7 @@ async fn list(call: Call) -> Result<HttpResponse, Problem> {
     };
     let list = Page::read(&call, fleet)?.of(
         fleet,
-        fleet.reservations().filter(wanted),
+        fleet.reservations_of(EndpointId::SYSTEM).filter(wanted),
         |held| held.id.to_string(),
         |held| &held.wish.labels,
         |held| show::reservation(fleet, held),

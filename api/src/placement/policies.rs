@@ -14,8 +14,12 @@ use actix_web::http::StatusCode;
 use berth_model::cluster::ClusterPolicy;
 use berth_model::command::CommandBody;
 use berth_model::event::Subject;
-use berth_model::view::{AdmissionView, ClusterPolicyView, ListView, PolicyRequest, bounds};
-use berth_model::{Access, Admission, Bytes, EndpointId, MilliCpus, Permille};
+use berth_model::view::{
+    AdmissionView, ClusterPolicyView, ListView, PolicyRequest, PortHosts, bounds,
+};
+use berth_model::{
+    Access, Admission, Bytes, ClusterId, EndpointId, FeatureLevel, MilliCpus, Permille,
+};
 use berth_scheduler::Fleet;
 
 const NAME: Parameter =
@@ -77,7 +81,7 @@ pub const OPERATIONS: &[Operation] = &[
                          "admission": {"mode": "off"}}"#,
         }),
         answers: &[ONE],
-        problems: &[Kind::Contradiction, Kind::Conflict, Kind::LowSpace],
+        problems: &[Kind::Contradiction, Kind::Conflict, Kind::NotSupported, Kind::LowSpace],
         links: &[],
         handler: handler!(put),
     },
@@ -112,8 +116,7 @@ async fn put(call: Call) -> Result<HttpResponse, Problem> {
     let id = cluster.id;
     let subject = Subject::Cluster(id);
     let condition = condition(&call, &reading.fleet, subject, cluster.meta.modified)?;
-    let policy = policy(&reading.fleet, wanted)?;
-    let set = CommandBody::SetPolicy { cluster: id, policy };
+    let set = set(&reading.fleet, id, wanted)?;
     let api = &call.api;
     wish.submit_if(api, EndpointId::SYSTEM, "set policy", condition, set).await?;
     let fleet = newest(api);
@@ -122,8 +125,37 @@ async fn put(call: Call) -> Result<HttpResponse, Problem> {
     Ok(done(StatusCode::OK, &etag.0, &show::cluster_policy(&fleet, cluster)))
 }
 
+/// The same for a request that comes again, whatever it changed before.
+fn set(fleet: &Fleet, cluster: ClusterId, wanted: PolicyRequest) -> Result<CommandBody, Problem> {
+    let ports = wanted.published_ports.unwrap_or_default();
+    let policy = policy(fleet, wanted)?;
+    if fleet.feature_level() >= FeatureLevel::NETWORKS {
+        let ports_where_it_runs = ports == PortHosts::WhereItRuns;
+        return Ok(CommandBody::SetUpCluster { cluster, policy, ports_where_it_runs });
+    }
+    match ports {
+        PortHosts::EveryHost => Ok(CommandBody::SetPolicy { cluster, policy }),
+        PortHosts::WhereItRuns => {
+            let detail = "published_ports: some schedulers run an older release; leave it out";
+            Err(Problem::new(Kind::NotSupported, detail).at("published_ports"))
+        }
+    }
+}
+
+/// That of a cluster that is made: what is no part of it comes with the first change.
+pub fn policy_of_new(fleet: &Fleet, wanted: PolicyRequest) -> Result<ClusterPolicy, Problem> {
+    match wanted.published_ports {
+        None | Some(PortHosts::EveryHost) => policy(fleet, wanted),
+        Some(PortHosts::WhereItRuns) => {
+            let detail = "policy.published_ports: it is set once the cluster is there, by \
+                          PUT /v1/policies/{cluster}";
+            Err(Problem::new(Kind::Contradiction, detail).at("policy.published_ports"))
+        }
+    }
+}
+
 /// A policy as a client wrote it.
-pub fn policy(fleet: &Fleet, wanted: PolicyRequest) -> Result<ClusterPolicy, Problem> {
+fn policy(fleet: &Fleet, wanted: PolicyRequest) -> Result<ClusterPolicy, Problem> {
     let default = ClusterPolicy::default();
     let permille = |wanted: Option<u32>, default| wanted.map_or(default, Permille);
     Ok(ClusterPolicy {

@@ -5,16 +5,22 @@ use super::errors::{Kind, Problem};
 use super::lookup;
 use super::wish::Wish;
 use crate::docker::translate::spec::{self, DiskSize, Wanted, Within};
-use crate::docker::translate::{name, signal};
+use crate::docker::translate::{name, network as docker_network, signal};
 use berth_model::command::NewContainer;
+use berth_model::container::NetworkMode;
 use berth_model::demand::guest_overhead;
 use berth_model::endpoint::EndpointDefaults;
-use berth_model::view::{ContainerVmRequest, DemandRequest, DiskRequest, PlacementItem, bounds};
+use berth_model::network::DEFAULT_NETWORK;
+use berth_model::view::{
+    ContainerVmRequest, DemandRequest, DiskRequest, NetworkKind, PlacementItem, bounds,
+};
 use berth_model::{
-    Bytes, ContainerId, Demand, DiskDemand, EndpointId, Image, MilliCpus, PlacementWish, Shares,
+    Attachments, Bytes, ContainerId, Demand, DiskDemand, EndpointId, Image, MilliCpus, Nic,
+    PlacementWish, Rates, Shares, Trust,
 };
 use berth_scheduler::Fleet;
 use std::collections::BTreeSet;
+use std::net::Ipv4Addr;
 
 /// What an endpoint's container VMs get that do not say.
 pub fn defaults(fleet: &Fleet, owner: EndpointId) -> EndpointDefaults {
@@ -156,6 +162,7 @@ pub fn container_vm(
         asked.priority = asked.priority.or(Some(held.priority));
     }
     let demand = demand(fleet, asked, &defaults)?;
+    let network = network(body.network, owner, fleet.knows_networks())?;
     let wanted = Wanted {
         entrypoint: body.entrypoint,
         command: body.command,
@@ -168,7 +175,7 @@ pub fn container_vm(
         cpu: Some(demand.cpu),
         memory: Some(demand.memory),
         disk: Some(DiskSize(demand.disk)),
-        network: body.network,
+        network: Some(network),
         auto_remove: body.auto_remove,
         labels: body.labels.clone(),
         ..Wanted::default()
@@ -180,6 +187,42 @@ pub fn container_vm(
     let reservation = held.map(|held| held.id);
     let new = NewContainer { id, name, spec, labels: body.labels, reservation };
     Ok(Resolved { owner, new, image })
+}
+
+/// `known`: all hosts know networks.
+fn network(
+    asked: Option<NetworkKind>,
+    owner: EndpointId,
+    known: bool,
+) -> Result<NetworkMode, Problem> {
+    match asked {
+        Some(NetworkKind::None) => Ok(NetworkMode::None),
+        Some(NetworkKind::Egress) | None if known => Ok(outbound(owner)),
+        Some(NetworkKind::Egress) | None => Ok(NetworkMode::Egress),
+        Some(NetworkKind::Attached) => {
+            let detail = "networks are joined through the Docker API";
+            Err(Problem::new(Kind::NotSupported, detail).at("network"))
+        }
+    }
+}
+
+/// On its owner's `bridge`, where it begins to speak with the outside and nobody with it. A machine with
+/// QEMU's own network would reach whatever its host does.
+fn outbound(owner: EndpointId) -> NetworkMode {
+    let nic = Nic {
+        network: docker_network::predefined_id(owner, DEFAULT_NETWORK),
+        address: Ipv4Addr::UNSPECIFIED,
+        fixed: false,
+        mac: [0; 6],
+        slot: 0,
+        aliases: Vec::new(),
+        links: Vec::new(),
+        priority: 0,
+        found: None,
+        rates: Rates::default(),
+        trust: Some(Trust::Outbound),
+    };
+    NetworkMode::Attached(Box::new(Attachments { nics: vec![nic], ..Attachments::default() }))
 }
 
 fn draw(id: ContainerId) -> u64 {
@@ -214,6 +257,26 @@ mod tests {
         assert!(demand.memory + guest_overhead(demand.memory) <= Bytes::gib(1));
         assert!(whole(Some(512 << 20), 1024).is_ok());
         assert_eq!(whole(Some(1 << 30), 1024).unwrap_err().kind, Kind::Contradiction);
+    }
+
+    #[test]
+    fn no_network_is_joined_here() {
+        let network = |asked, known| network(asked, EndpointId::SYSTEM, known);
+        assert_eq!(network(None, false), Ok(NetworkMode::Egress));
+        assert_eq!(network(Some(NetworkKind::None), true), Ok(NetworkMode::None));
+        let problem = network(Some(NetworkKind::Attached), true).unwrap_err();
+        assert_eq!(problem.at.as_deref(), Some("network"));
+        assert_eq!(problem.detail, "networks are joined through the Docker API");
+    }
+
+    #[test]
+    fn the_way_out_is_that_of_a_network_on_which_nobody_is_reached() {
+        for asked in [None, Some(NetworkKind::Egress)] {
+            let network = network(asked, EndpointId::SYSTEM, true).unwrap();
+            let [nic] = &network.attachments().unwrap().nics[..] else { panic!("{network:?}") };
+            let bridge = docker_network::default_network(EndpointId::SYSTEM).id;
+            assert_eq!((nic.network, nic.trust), (bridge, Some(Trust::Outbound)));
+        }
     }
 
     #[test]

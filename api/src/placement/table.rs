@@ -8,9 +8,10 @@ use super::operation::{Body, Operation, Verb};
 use super::parameter::{Ready, Shape};
 use super::schema::{self, Node};
 use super::{
-    Api, backup, capacity, cell, clusters, container_vms, datastores, endpoints, events, health,
-    hosts, images, join, networks, placements, policies, replicas, revocations, rules, tokens,
-    volume_schedules, volume_stores, volumes, what_if,
+    Api, availability, backup, capacity, cell, clusters, container_networks, container_vms,
+    datastores, endpoints, events, health, hosts, images, incidents, join, migrations, networks,
+    placements, policies, replicas, revocations, rules, tokens, volume_schedules, volume_stores,
+    volumes, what_if,
 };
 use crate::access::{self, Caller, Claim, Connection, Need};
 use actix_web::http::Method;
@@ -28,12 +29,18 @@ const OPERATIONS: &[&[Operation]] = &[
     replicas::OPERATIONS,
     clusters::OPERATIONS,
     policies::OPERATIONS,
+    availability::OPERATIONS,
     hosts::OPERATIONS,
+    incidents::OPERATIONS,
     datastores::OPERATIONS,
     networks::OPERATIONS,
+    container_networks::OPERATIONS,
     endpoints::OPERATIONS,
     images::OPERATIONS,
     container_vms::OPERATIONS,
+    migrations::OPERATIONS,
+    migrations::drain::OPERATIONS,
+    migrations::balance::OPERATIONS,
     volumes::OPERATIONS,
     volumes::jobs::OPERATIONS,
     volumes::drain::OPERATIONS,

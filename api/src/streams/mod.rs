@@ -19,6 +19,8 @@ use std::time::Duration;
 
 /// A node that does not answer a request in this time is given up; it may have to look at a disk.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
+/// More than connections hold on their way.
+const UNTAKEN_MAX: usize = 128 << 20;
 
 #[derive(Debug, thiserror::Error)]
 pub enum StreamError {
@@ -44,6 +46,9 @@ pub enum StreamError {
     /// An image registry did not do what the node wanted of it.
     #[error("{reason}")]
     Registry { trouble: RegistryTrouble, reason: String },
+    /// Its output goes on there at this offset.
+    #[error("the container has moved to another host; try again")]
+    Moved { to: HostId, offset: u64 },
     #[error("the connection to host {0} was cut")]
     Cut(String),
     #[error("host {0} did not answer in time")]
@@ -121,7 +126,9 @@ impl Drop for OpenStream {
 const fn kind(request: &StreamRequest) -> &'static str {
     match request {
         StreamRequest::Attach { .. } => "attach",
-        StreamRequest::Logs { .. } => "logs",
+        StreamRequest::Logs { .. } | StreamRequest::LogsFrom { .. } => "logs",
+        // Only nodes ask for it.
+        StreamRequest::HandOver { .. } => "migration",
         StreamRequest::LoadImages { .. } => "load",
         StreamRequest::Signal { .. } => "signal",
         StreamRequest::Resize { .. } => "resize",
@@ -131,6 +138,7 @@ const fn kind(request: &StreamRequest) -> &'static str {
         | StreamRequest::HaltedErrand { .. }
         | StreamRequest::Visit { .. } => "errand",
         StreamRequest::AwaitFrozen { .. } => "freeze",
+        StreamRequest::AwaitNics { .. } => "nics",
         StreamRequest::Health { .. } => "health",
         StreamRequest::DiskUse { .. } => "disk_use",
         StreamRequest::SaveImages { .. } => "save",
@@ -165,7 +173,7 @@ impl Streams {
                 Ok(NodeStream { sender, receiver })
             }
             Ok(Err(error)) => {
-                open.failed = true;
+                open.failed = !matches!(error, StreamError::Moved { .. });
                 Err(error)
             }
             Err(_) => {
@@ -202,6 +210,7 @@ impl Streams {
             Ok(Some(FromNode::Accepted)) => Ok(link.split()),
             Ok(Some(FromNode::Refused(refusal))) => Err(StreamError::Refused(refusal)),
             Ok(Some(FromNode::Failed(reason))) => Err(StreamError::Failed(reason)),
+            Ok(Some(FromNode::Moved { to, offset })) => Err(StreamError::Moved { to, offset }),
             Ok(Some(
                 FromNode::Output { .. }
                 | FromNode::Progress { .. }
@@ -218,6 +227,7 @@ impl Streams {
                 | FromNode::Collected { .. }
                 | FromNode::RegistryRefused { .. }
                 | FromNode::Found(_)
+                | FromNode::Untaken(_)
                 | FromNode::End,
             )) => Err(StreamError::Confused(name.clone())),
             Ok(None) => Err(StreamError::Cut(name.clone())),
@@ -287,7 +297,12 @@ impl StreamSender {
         self.send(&ToNode::Eof).await
     }
 
-    async fn send(&mut self, message: &ToNode) -> Result<(), StreamError> {
+    /// Nothing more is sent, though more may be heard.
+    pub async fn close(&mut self) -> Result<(), StreamError> {
+        self.sender.close().await.map_err(|_| StreamError::Cut(self.host.clone()))
+    }
+
+    pub async fn send(&mut self, message: &ToNode) -> Result<(), StreamError> {
         self.sender.send(message).await.map_err(|_| StreamError::Cut(self.host.clone()))
     }
 }
@@ -347,11 +362,34 @@ impl StreamReceiver {
             }
             Ok(Some(FromNode::Failed(reason))) => Err(StreamError::Failed(reason)),
             Ok(Some(FromNode::Refused(refusal))) => Err(StreamError::Refused(refusal)),
-            Ok(Some(FromNode::Accepted)) => Err(StreamError::Confused(self.host.clone())),
+            // No failure of the stream.
+            Ok(Some(FromNode::Moved { to, offset })) => {
+                return Err(StreamError::Moved { to, offset });
+            }
+            Ok(Some(FromNode::Accepted | FromNode::Untaken(_))) => {
+                Err(StreamError::Confused(self.host.clone()))
+            }
             Ok(None) | Err(_) => Err(StreamError::Cut(self.host.clone())),
         };
         self.open.failed |= next.is_err();
         next
+    }
+
+    /// Of an attach or an exec, after [`StreamError::Moved`]: what was sent and the run did not get. Ends once the sending half
+    /// is closed.
+    pub async fn untaken(&mut self) -> Result<Vec<ToNode>, StreamError> {
+        let (mut all, mut bytes) = (Vec::new(), 0);
+        loop {
+            match self.receiver.receive::<FromNode>().await {
+                Ok(Some(FromNode::Untaken(said))) if bytes < UNTAKEN_MAX => {
+                    bytes += if let ToNode::Data(data) = &*said { data.len().max(1) } else { 1 };
+                    all.push(*said);
+                }
+                Ok(Some(FromNode::End)) => return Ok(all),
+                Ok(Some(_)) => return Err(StreamError::Confused(self.host.clone())),
+                Ok(None) | Err(_) => return Err(StreamError::Cut(self.host.clone())),
+            }
+        }
     }
 }
 

@@ -34,7 +34,7 @@ impl Execs {
             ExecRequest::Inspect => {
                 let _ = sender.send(&FromNode::Exec(Box::new(state))).await;
             }
-            ExecRequest::Start { attach, .. } => {
+            ExecRequest::Start { attach, .. } | ExecRequest::Follow { attach, .. } => {
                 while attach
                     && let Ok(Some(ToNode::Data(data))) = receiver.receive::<ToNode>().await
                 {

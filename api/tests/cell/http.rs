@@ -73,14 +73,25 @@ impl Open {
         headers: &[(&str, &str)],
         body: &str,
     ) -> Open {
-        let mut stream = TcpStream::connect(address).await.unwrap();
+        let stream = BufReader::new(TcpStream::connect(address).await.unwrap());
+        Self::send_on(stream, method, path, headers, body).await
+    }
+
+    /// On a connection whose last answer was read to its end.
+    pub async fn send_on(
+        mut stream: BufReader<TcpStream>,
+        method: &str,
+        path: &str,
+        headers: &[(&str, &str)],
+        body: &str,
+    ) -> Open {
         let mut text = format!("{method} {path} HTTP/1.1\r\nhost: docker\r\n");
         for (name, value) in headers {
             text.push_str(&format!("{name}: {value}\r\n"));
         }
         text.push_str(&format!("content-length: {}\r\n\r\n{body}", body.len()));
         stream.write_all(text.as_bytes()).await.unwrap();
-        Self::read_head(BufReader::new(stream), method == "HEAD").await
+        Self::read_head(stream, method == "HEAD").await
     }
 
     async fn read_head(mut stream: BufReader<TcpStream>, is_head: bool) -> Open {

@@ -1,12 +1,12 @@
 //! What a played node does with images: nothing is stored, and registries are made up.
 
-use berth_model::image::ImageConfig;
+use berth_model::image::{ImageConfig, ImageLayer};
 use berth_model::registry::{
     Credentials, Distribution, FoundRepository, LayerStep, Platform, PullOrder, RegistryTrouble,
     SearchOrder, Wanted,
 };
 use berth_model::stream::{FromNode, ImageRecipe, LoadedImage, OutputStream, ToNode};
-use berth_model::{BlobDigest, Bytes, ImageId};
+use berth_model::{BlobDigest, Bytes, ImageId, LayerId};
 use berth_wire::link::{LinkReceiver, LinkSender};
 
 /// Of all manifests.
@@ -115,7 +115,13 @@ fn id_of(document: &str) -> ImageId {
     ImageId::from_bytes(<sha2::Sha256 as sha2::Digest>::digest(document.as_bytes()).into())
 }
 
+/// `layers:13` has two layers, of 1 and of 3 MiB; images of other names have none.
 fn image(reference: String) -> LoadedImage {
+    let layer = |digit: u8| ImageLayer {
+        id: LayerId::from_bytes([digit; 32]),
+        size: Bytes::mib(u64::from(digit - b'0')),
+    };
+    let layers = reference.strip_prefix("layers:").unwrap_or_default().bytes().map(layer).collect();
     let document = format!(
         r#"{{"created":"2024-01-02T03:04:05Z","os":"linux","architecture":"amd64","name":"{reference}"}}"#
     );
@@ -132,6 +138,6 @@ fn image(reference: String) -> LoadedImage {
         },
         document,
         size: Bytes::mib(4),
-        layers: Vec::new(),
+        layers,
     }
 }

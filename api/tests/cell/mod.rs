@@ -1,6 +1,6 @@
 //! A cell in one process: one scheduler, both APIs on loopback, and nodes that play theirs.
 
-#![allow(dead_code, reason = "each test binary uses its own part")]
+#![allow(dead_code, reason = "the tests and the example `serve` each use their own part")]
 
 mod errand;
 mod exec;
@@ -8,6 +8,7 @@ pub mod http;
 pub mod images;
 pub mod node;
 pub mod program;
+pub mod restless;
 pub mod volumes;
 
 use berth_api::placement::Limits;
@@ -53,6 +54,21 @@ pub fn with_cell<F: Future<Output = ()>>(hosts: usize, story: impl FnOnce(Cell) 
     actix_rt::System::new().block_on(async {
         let cell = Cell::start(hosts).await;
         tokio::time::timeout(PATIENCE, story(cell)).await.expect("the story ends in time");
+    });
+}
+
+/// As [`with_cell`], with hosts that know networks.
+pub fn with_networks<F: Future<Output = ()>>(hosts: usize, story: impl FnOnce(Cell) -> F) {
+    with_cell(0, |mut cell| async move {
+        for number in 1..=hosts {
+            let mut facts = node::facts(number, SMALL);
+            facts.labels.extend(node::network_labels(number));
+            let node = cell.join(facts).await;
+            cell.nodes.push(node);
+        }
+        let mut fleets = cell.scheduler.watch();
+        fleets.wait_for(|fleet| fleet.knows_networks()).await.unwrap();
+        story(cell).await;
     });
 }
 
@@ -181,6 +197,10 @@ impl Cell {
         let answer = self.create(&format!("?name={name}"), body).await;
         assert_eq!(answer.status, 201, "{answer:?}");
         answer.json()["Id"].as_str().unwrap().to_owned()
+    }
+
+    pub async fn send(&self, path: &str, body: serde_json::Value) -> http::Answer {
+        http::post(self.docker, &format!("/v1.50{path}"), &body.to_string()).await
     }
 
     pub async fn post(&self, path: &str) -> http::Answer {

@@ -6,6 +6,8 @@ use super::program::{First, Run};
 use super::{Size, identity, images, volumes};
 use berth_model::health::CheckResult;
 use berth_model::host::{Accelerator, DatastoreFacts, NumaNode, Supply};
+use berth_model::migration::{MIGRATES_LABEL, MigrationCost};
+use berth_model::network::{Directory, NETWORKS_LABEL, SWITCH_LABEL, SwitchAddress};
 use berth_model::session::{self, FromScheduler};
 use berth_model::stream::{
     self, BringOrder, FromNode, OutputFrom, OutputStream, Sample, StreamRefusal, StreamRequest,
@@ -24,7 +26,7 @@ use berth_wire::pki::Authority;
 use berth_wire::tls::{Role, Tls};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicU16, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU16, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::net::TcpListener;
@@ -35,6 +37,10 @@ use tokio::task::AbortHandle;
 pub const SHARED: DatastoreId = DatastoreId::from_bytes([0xdd; 16]);
 /// Whoever deletes images there is never done.
 pub const HANGING: DatastoreId = DatastoreId::from_bytes([0x11; 16]);
+/// A program with this argument is never done being migrated.
+pub const RESTLESS: &str = "restless";
+/// Of every other.
+pub const DOWNTIME_MS: u64 = 17;
 const NOW: Timestamp = Timestamp(1_700_000_000_000);
 
 pub struct Node {
@@ -57,8 +63,14 @@ pub struct Played {
     /// Volumes whose disks it was to delete, and what epoch those had at most.
     pub deleted: Mutex<BTreeMap<VolumeId, Epoch>>,
     pub jobs: volumes::Jobs,
+    /// What its switch would know.
+    pub directory: watch::Sender<Directory>,
     /// The newest version of the protocol of streams that it speaks.
     pub protocol: AtomicU16,
+    /// Servers of the building give nobody an address.
+    pub no_leases: AtomicBool,
+    /// See [`super::restless`].
+    pub moves_to: Mutex<Option<HostId>>,
     /// Cuts every stream when it is dropped.
     streams: Mutex<Vec<AbortHandle>>,
 }
@@ -85,7 +97,10 @@ impl Node {
             collected: watch::Sender::default(),
             deleted: Mutex::default(),
             jobs: volumes::Jobs::default(),
+            directory: watch::Sender::default(),
             protocol: AtomicU16::new(stream::PROTOCOL_MAX),
+            no_leases: AtomicBool::new(false),
+            moves_to: Mutex::default(),
             streams: Mutex::default(),
         });
         let address = scheduler.nodes_address();
@@ -146,6 +161,19 @@ pub fn facts(number: usize, size: Size) -> HostFacts {
     }
 }
 
+/// Those of a host that knows networks.
+pub fn network_labels(number: usize) -> [(String, String); 2] {
+    let number = u8::try_from(number).unwrap();
+    let address = SocketAddr::from(([127, 0, 0, number], 7950));
+    let switch = SwitchAddress { address, key: [number; 32] };
+    [(NETWORKS_LABEL.to_owned(), KNOWN.to_owned()), (SWITCH_LABEL.to_owned(), switch.to_string())]
+}
+
+/// Those of hosts that take over each other's runs.
+pub fn migration_labels() -> [(String, String); 1] {
+    [(MIGRATES_LABEL.to_owned(), "played".to_owned())]
+}
+
 fn hello(min: u16, max: u16) -> Hello {
     Hello { protocol_min: min, protocol_max: max, build: "test".into(), features: Vec::new() }
 }
@@ -176,6 +204,9 @@ async fn session(
                     played.obey(&held);
                     let obeyed = session::FromNode::Obeyed { generation };
                     if sender.send(&obeyed).await.is_err() { return }
+                }
+                Ok(Some(FromScheduler::Directory(update))) => {
+                    played.directory.send_modify(|directory| directory.update(*update));
                 }
                 Ok(Some(_)) => {}
                 Ok(None) | Err(_) => return,
@@ -228,6 +259,18 @@ impl Played {
                         self.exit(key, &run, 128 + i32::from(order.signal));
                     }
                 }
+                Want::Send { order, .. } if order.cancelled => {
+                    let reason = "it was given up".to_owned();
+                    self.tell(Fact::VmStayed { container: *id, number: order.number, reason });
+                }
+                Want::Receive { run, order } if !run.spec.command.contains(&RESTLESS.into()) => {
+                    self.ordered.lock().unwrap().insert(key);
+                    let run = Arc::new(Run::new(run.spec.command.clone()));
+                    self.runs.lock().unwrap().insert(key, run);
+                    let cost = MigrationCost { downtime_ms: DOWNTIME_MS, ..Default::default() };
+                    self.tell(Fact::VmMoved { container: *id, number: order.number, cost });
+                }
+                Want::Send { .. } | Want::Receive { .. } => {}
                 Want::Discard => {
                     for (key, run) in self.runs.lock().unwrap().iter() {
                         if key.0 == *id && !*run.ended.lock().unwrap() {
@@ -302,6 +345,10 @@ async fn serve(
     mut sender: LinkSender,
     receiver: LinkReceiver,
 ) {
+    let moves_to = *played.moves_to.lock().unwrap();
+    if let Some(to) = moves_to {
+        return super::restless::serve(to, request, sender, receiver).await;
+    }
     let find = |container, epoch| played.runs.lock().unwrap().get(&(container, epoch)).cloned();
     match request {
         StreamRequest::Attach { container, epoch, from, stdin } => {
@@ -314,6 +361,7 @@ async fn serve(
             let skip = match from {
                 OutputFrom::Start => 0,
                 OutputFrom::Now => run.records.lock().unwrap().len(),
+                OutputFrom::Offset(offset) => offset as usize,
             };
             let key = (container, epoch);
             let feed = async {
@@ -342,6 +390,9 @@ async fn serve(
                 send_output(run, here, follow && last, &mut sender).await;
             }
             let _ = sender.send(&FromNode::End).await;
+        }
+        StreamRequest::LogsFrom { .. } | StreamRequest::HandOver { .. } => {
+            panic!("no stream of a played node follows its run")
         }
         StreamRequest::Signal { container, epoch, signal } => {
             sender.send(&FromNode::Accepted).await.unwrap();
@@ -379,7 +430,12 @@ async fn serve(
         | StreamRequest::Visit { errand, .. } => {
             answer(sender, found(&errand)).await;
         }
-        StreamRequest::AwaitFrozen { .. } => answer(sender, Vec::new()).await,
+        StreamRequest::AwaitNics { .. } if played.no_leases.load(Ordering::Relaxed) => {
+            answer(sender, vec![FromNode::Failed("nothing came in time".to_owned())]).await;
+        }
+        StreamRequest::AwaitFrozen { .. } | StreamRequest::AwaitNics { .. } => {
+            answer(sender, Vec::new()).await;
+        }
         StreamRequest::Exec { exec, ask, .. } => {
             played.execs.serve(exec, ask, sender, receiver).await;
         }

@@ -99,13 +99,17 @@ fn told(value: &impl Serialize) -> FromNode {
 impl Cell {
     /// Has new volumes of the endpoint with this label made there.
     pub async fn set_store(&self, label: &str, place: StorePlace) {
+        self.set_store_with_quota(label, place, None).await;
+    }
+
+    pub async fn set_store_with_quota(&self, label: &str, place: StorePlace, quota: Option<Bytes>) {
         let mut fleets = self.scheduler.watch();
         let knows_volumes = |fleet: &std::sync::Arc<berth_scheduler::Fleet>| {
             fleet.feature_level() >= FeatureLevel::VOLUMES
         };
         fleets.wait_for(knows_volumes).await.unwrap();
         let endpoint = fleets.borrow().endpoint_named("default").unwrap().id;
-        let store = Some(Box::new(VolumeStore { place, capacity: Bytes::gib(1), quota: None }));
+        let store = Some(Box::new(VolumeStore { place, capacity: Bytes::gib(1), quota }));
         let request = Request {
             principal: Principal::Local,
             endpoint: EndpointId::SYSTEM,

@@ -30,6 +30,18 @@ fn an_image_is_loaded_recorded_and_shown() {
     });
 }
 
+#[test]
+fn a_layer_that_images_share_takes_its_room_once() {
+    with_cell(1, |cell| async move {
+        for archive in ["layers:13", "layers:23"] {
+            let loaded = http::post(cell.docker, "/v1.50/images/load?quiet=1", archive).await;
+            assert!(loaded.text().contains("Loaded image: layers:"), "{loaded:?}");
+        }
+        let used = cell.get("/system/df?type=image").await.json();
+        assert_eq!(used["LayersSize"], 6 << 20);
+    });
+}
+
 /// Lines of an answer, one JSON object each.
 fn lines(text: &str) -> Vec<serde_json::Value> {
     text.lines().map(|line| serde_json::from_str(line).unwrap()).collect()

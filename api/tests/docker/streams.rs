@@ -7,6 +7,7 @@ use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
 use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::Message;
+use tokio_tungstenite::tungstenite::client::IntoClientRequest as _;
 
 #[test]
 fn run_in_the_client_s_order_hears_every_byte_and_the_exit_code() {
@@ -55,6 +56,34 @@ fn stdin_reaches_the_process_and_so_does_its_end() {
         assert_eq!(http::frames(&output)[0], "early late");
         let wait = cell.post(&format!("/containers/{id}/wait")).await;
         assert_eq!(wait.json()["StatusCode"], 0);
+    });
+}
+
+#[test]
+fn attach_and_logs_follow_a_run_from_host_to_host() {
+    with_cell(2, |cell| async move {
+        cell.load_busybox().await;
+        let id =
+            cell.created("cat1", &["cat"], json!({"OpenStdin": true, "StdinOnce": true})).await;
+        cell.post(&format!("/containers/{id}/start")).await;
+        for (node, other) in cell.nodes.iter().zip(cell.nodes.iter().rev()) {
+            *node.played.moves_to.lock().unwrap() = Some(other.host);
+        }
+        let said: String = (0..60_000).map(|number| format!("{number}\n")).collect();
+        let mut attached = http::attach(cell.docker, &id, "stdin=1&stdout=1&stream=1").await;
+        let mut heard = Vec::new();
+        let (mut output, mut stdin) = tokio::io::split(&mut attached.stream);
+        let say = async {
+            stdin.write_all(said.as_bytes()).await?;
+            stdin.shutdown().await
+        };
+        let hear = tokio::io::AsyncReadExt::read_to_end(&mut output, &mut heard);
+        tokio::try_join!(say, hear).unwrap();
+        assert!(http::frames(&heard) == [said, String::new(), String::new()]);
+
+        let logs = cell.get("/containers/cat1/logs?stdout=1&follow=1").await;
+        assert_eq!(http::frames(&logs.body)[0].as_bytes(), crate::cell::restless::LOG);
+        assert_eq!(logs.body.len(), 2 * 8 + crate::cell::restless::LOG.len(), "a frame a line");
     });
 }
 
@@ -207,6 +236,22 @@ fn a_client_whose_stdin_ends_leaves_a_process_that_keeps_its_own() {
 }
 
 #[test]
+fn the_keys_that_its_client_chose_detach_it() {
+    with_cell(1, |cell| async move {
+        cell.load_busybox().await;
+        let more = json!({"Tty": true, "OpenStdin": true});
+        let id = cell.created("keys1", &["terminal"], more).await;
+        cell.post(&format!("/containers/{id}/start")).await;
+        let query = "stdin=1&stdout=1&stream=1&detachKeys=ctrl-a%2Ca";
+        let mut attached = http::attach(cell.docker, &id, query).await;
+        attached.stream.get_mut().write_all(b"\x01a").await.unwrap();
+        attached.body().await.unwrap();
+        let shown = cell.get("/containers/keys1/json").await.json();
+        assert_eq!(shown["State"]["Status"], "running");
+    });
+}
+
+#[test]
 fn a_paused_container_takes_nobody() {
     with_cell(1, |cell| async move {
         cell.load_busybox().await;
@@ -302,10 +347,12 @@ fn a_quiet_client_is_soon_asked_whether_it_is_there() {
     });
 }
 
+/// Opened as docker-py does, which says where it comes from.
 async fn websocket(cell: &Cell, path: &str) -> WebSocketStream<TcpStream> {
     let tcp = TcpStream::connect(cell.docker).await.unwrap();
-    let url = format!("ws://localhost{path}");
-    tokio_tungstenite::client_async(url, tcp).await.unwrap().0
+    let mut request = format!("ws://localhost{path}").into_client_request().unwrap();
+    request.headers_mut().insert("origin", "http://localhost".parse().unwrap());
+    tokio_tungstenite::client_async(request, tcp).await.unwrap().0
 }
 
 #[test]

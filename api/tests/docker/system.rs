@@ -44,6 +44,9 @@ fn what_is_not_served_says_so_by_name() {
         let swarm = get("/v1.50/swarm").await;
         assert_eq!(swarm.status, 501);
         assert!(swarm.message().contains("swarm mode is not supported"), "{swarm:?}");
+        let left = cell.post("/swarm/leave?force=True").await;
+        let text = "This node is not part of a swarm";
+        assert_eq!((left.status, left.message().as_str()), (503, text));
     });
 }
 
@@ -165,5 +168,25 @@ fn a_client_that_has_closed_its_sending_side_is_answered() {
         let mut answer = String::new();
         stream.read_to_string(&mut answer).await.unwrap();
         assert!(answer.starts_with("HTTP/1.1 200 OK"), "{answer}");
+    });
+}
+
+#[test]
+fn a_query_may_hold_quotes_that_are_not_encoded() {
+    with_cell(0, |cell| async move {
+        let list = r#"/v1.50/containers/json?filters={"status":["running"]}"#;
+        let create = ("POST", "/v1.50/containers/create", r#"{"Image":"absent"}"#, 404);
+        let mut open = http::Open::send(cell.docker, "GET", list, &[], "").await;
+        assert_eq!((open.status, open.body().await.unwrap().as_slice()), (200, &b"[]\n"[..]));
+        // Later on the same connection, too.
+        for (method, path, body, status) in [create, ("GET", list, "", 200)] {
+            let headers = [("content-type", "application/json")];
+            open = http::Open::send_on(open.stream, method, path, &headers, body).await;
+            let answer = open.body().await.unwrap();
+            assert_eq!(open.status, status, "{}", String::from_utf8_lossy(&answer));
+        }
+        let wrong = r#"/v1.50/containers/json?filters={"frob":["x"]}"#;
+        let refused = http::get(cell.docker, wrong).await;
+        assert!(refused.message().starts_with("invalid filter 'frob'"), "{refused:?}");
     });
 }

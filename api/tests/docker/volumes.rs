@@ -67,14 +67,12 @@ fn a_volume_is_made_once_and_shown_as_it_was_asked_for() {
         }
         let other = make(&cell, json!({"Name": "data", "DriverOpts": {"Capacity": "64"}})).await;
         let text = "volume data is there with other options; leave them out to use it, or make it larger \
-                    with berth volume resize";
+                    with the label berth.capacity";
         assert_eq!((other.status, other.message().as_str()), (409, text));
 
-        let shown = cell.get("/volumes/data").await.json();
-        assert_eq!(shown["UsageData"], json!({"Size": 0, "RefCount": 0}));
-        let status = json!({"store": "default", "capacity": 32 << 20, "datastore": "shared",
-            "hosts": ["host-1"], "state": "planned", "holder": null, "users": []});
-        assert_eq!(shown["Status"], json!({"berth": status}));
+        assert_eq!(cell.get("/volumes/data").await.json(), made);
+        assert_eq!(cell.get("/volumes").await.json()["Volumes"], json!([made]));
+        assert_eq!(made.get("Status"), None);
         assert_eq!(cell.get("/info").await.json()["Plugins"]["Volume"], json!(["local"]));
 
         let nameless = make(&cell, json!({})).await.json();
@@ -87,6 +85,7 @@ fn a_volume_is_made_once_and_shown_as_it_was_asked_for() {
         }
         let used = cell.get("/system/df?type=volume").await.json();
         assert_eq!(used["Volumes"].as_array().unwrap().len(), 2);
+        assert_eq!(used["Volumes"][0]["UsageData"], json!({"Size": 0, "RefCount": 0}));
 
         let pruned = cell.post("/volumes/prune").await.json();
         assert_eq!(pruned["VolumesDeleted"], json!([name]));
@@ -231,6 +230,17 @@ fn what_cannot_be_is_refused_by_name() {
 }
 
 #[test]
+fn a_driver_counts_where_a_volume_would_be_made_with_it() {
+    with_cell(1, |cell| async move {
+        cell.load_busybox().await;
+        let host = json!({"VolumeDriver": "x", "Tmpfs": {"/data": ""}});
+        cell.created("memory", &["sleep"], json!({"HostConfig": host})).await;
+        let shown = cell.get("/containers/memory/json").await.json();
+        assert_eq!(shown["HostConfig"]["VolumeDriver"], "x");
+    });
+}
+
+#[test]
 fn a_container_has_what_its_client_names_before_what_others_declare() {
     with_cell(1, |cell| async move {
         cell.load_busybox().await;
@@ -299,6 +309,8 @@ fn one_container_at_a_time_writes_a_volume_and_readers_share_it() {
         }
         let status = cell.get("/volumes/data").await.json()["Status"]["berth"].take();
         assert_eq!((&status["holder"], &status["state"]), (&json!("one"), &json!("ready")));
+        assert_eq!((&status["store"], &status["datastore"]), (&json!("default"), &json!("shared")));
+        assert_eq!(cell.get("/volumes").await.json()["Volumes"][0].get("Status"), None);
         // One that removes itself is gone with its own volumes: its client waits for that.
         assert_eq!(start("once").await.status, 409);
         assert_eq!(cell.get("/containers/once/json").await.status, 404);
@@ -346,6 +358,12 @@ fn a_container_s_own_volumes_go_with_it_and_their_disks_after_them() {
         fleets.wait_for(|fleet| is_left(fleet, 1)).await.unwrap();
         let deleted = cell.nodes[0].played.deleted.lock().unwrap().len();
         assert_eq!(deleted, 3);
+
+        let usage = cell.get("/volumes/kept").await.json()["UsageData"].take();
+        assert_eq!(usage, json!({"Size": 2 << 20, "RefCount": 0}));
+        cell.nodes[0].kill();
+        let untold = cell.get("/volumes/kept").await;
+        assert_eq!((untold.status, untold.json().get("UsageData")), (200, None));
     });
 }
 

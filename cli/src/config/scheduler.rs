@@ -30,6 +30,9 @@ pub struct SchedulerConfig {
     /// Backups that the replicas write in turn; none without this section.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backup: Option<BackupSection>,
+    /// By the name of a host: the program that switches it off, and its arguments.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub fence: BTreeMap<String, Vec<String>>,
     /// Lets machines join through this scheduler.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub join: Option<JoinSection>,
@@ -364,6 +367,9 @@ impl Configuration for SchedulerConfig {
         self.api.listener("api")?;
         self.docker.listener().listener("docker")?;
         self.planning.validate()?;
+        if let Some((host, _)) = self.fence.iter().find(|(_, words)| words.is_empty()) {
+            return Err(format!("fence.{host} is empty; name a program, then its arguments"));
+        }
         self.backup.as_ref().map_or(Ok(()), BackupSection::validate)?;
         if self.clusters.is_empty() {
             return Err("clusters is empty; name at least one".to_owned());

@@ -34,8 +34,8 @@ pub fn run<F: Future<Output = Result<()>>>(
     if arguments.own_session {
         make_session()?;
     }
-    // The HTTP server tells of each of its threads.
-    logging::start(log_format, "info,actix_server=warn")?;
+    // The HTTP server tells of each of its threads, and the tunnel between switches of each try to reach a host.
+    logging::start(log_format, "info,actix_server=warn,boringtun=off")?;
     actix_rt::System::new().block_on(process(arguments))
 }
 

@@ -93,6 +93,7 @@ fn options(config: &SchedulerConfig) -> Result<Options> {
     options.space.low_water = config.raft.low_water_bytes;
     options.silent_after = Duration::from_millis(config.nodes.silent_after_ms);
     options.planners = config.planning.planners;
+    options.fence_commands = config.fence.clone();
     options.placement_queue = config.planning.queue_items;
     options.backup = config.backup.as_ref().map(BackupSection::options);
     options.max_hold = config.planning.max_hold_ms.map(Duration::from_millis);

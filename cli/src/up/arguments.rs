@@ -1,7 +1,8 @@
 //! What `berth up` and `berth down` can be told.
 
-use super::isolation::Wish;
+use super::isolation::{Isolation, Wish};
 use super::network::NAME_MAX;
+use super::uplinks::{self, Uplink};
 use super::{identity, ports};
 use anyhow::{Context, Result, bail};
 use berth_node::registry::RegistryOptions;
@@ -43,6 +44,22 @@ pub struct UpArguments {
     /// What runs the container VMs; simulated ones run nothing, for trying out the control plane.
     #[arg(long, value_enum, default_value = "qemu")]
     pub hypervisor: Hypervisor,
+    /// What carries frames between container VMs of a host. Dealt to the hosts in turn; may be given
+    /// several times.
+    #[arg(long = "network-driver", value_enum, default_value = "switch", value_name = "DRIVER")]
+    pub network_drivers: Vec<NetworkDriver>,
+    /// A network of the building for container VMs, and its bridge on each host: `lan=br-lan`. Here
+    /// the cell's own bridge is the building. May be given several times.
+    #[arg(long = "uplink", value_name = "NAME=BRIDGE", value_parser = uplinks::read)]
+    pub uplinks: Vec<Uplink>,
+    /// At this port kernels of hosts send each other frames as they are, for `--network-driver
+    /// kernel`; else they go through the encrypted tunnel.
+    #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
+    pub vxlan: Option<u16>,
+    /// Published ports answer at the address of each host, as on real ones, and not at this machine's. For trying
+    /// the loss of a host: else one of them serves a port for all.
+    #[arg(long)]
+    pub ports_at_hosts: bool,
     /// An image registry that may speak plain HTTP or show any certificate: `host:port`, or a network
     /// like `10.0.0.0/8`. May be given several times.
     #[arg(long = "insecure-registry", value_name = "REGISTRY")]
@@ -73,6 +90,23 @@ impl From<Hypervisor> for berth_node::options::HypervisorKind {
     }
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub enum NetworkDriver {
+    /// The host's switch, which needs no rights.
+    Switch,
+    /// The kernel, where it can.
+    Kernel,
+}
+
+impl From<NetworkDriver> for berth_node::options::NetworkDriver {
+    fn from(driver: NetworkDriver) -> Self {
+        match driver {
+            NetworkDriver::Switch => Self::Switch,
+            NetworkDriver::Kernel => Self::Kernel,
+        }
+    }
+}
+
 /// Stop the container VMs of a cell and end its processes; state stays.
 #[derive(Clone, Debug, clap::Args)]
 pub struct DownArguments {
@@ -99,7 +133,23 @@ impl UpArguments {
         if self.host_memory_mib.is_some_and(|mib| mib < 128) {
             bail!("--host-memory-mib must be at least 128");
         }
-        Ok(())
+        uplinks::check(&self.uplinks)
+    }
+
+    /// Some things take hosts with networks of their own.
+    pub fn fit(&self, isolation: Isolation) -> Result<()> {
+        let wants = [
+            ("--network-driver kernel", self.network_drivers.contains(&NetworkDriver::Kernel)),
+            ("--uplink", !self.uplinks.is_empty()),
+            ("--vxlan", self.vxlan.is_some()),
+            ("--ports-at-hosts", self.ports_at_hosts),
+        ];
+        match wants.iter().find(|(_, wanted)| *wanted) {
+            Some((option, _)) if isolation == Isolation::Processes => {
+                bail!("{option} takes hosts in network namespaces: run as root, or leave it out")
+            }
+            Some(_) | None => Ok(()),
+        }
     }
 
     pub fn clusters(&self) -> Vec<String> {
@@ -129,6 +179,36 @@ impl UpArguments {
                 "--assets is missing: `cargo xtask up` makes the guest kernel and initramfs and \
                  passes their directory"
             ),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use clap::Parser;
+
+    #[derive(Debug, Parser)]
+    struct Line {
+        #[command(flatten)]
+        up: UpArguments,
+    }
+
+    #[test]
+    fn what_takes_namespaces_is_refused_without() {
+        let rows = [
+            ("up", true),
+            ("up --network-driver switch", true),
+            ("up --network-driver switch --network-driver kernel", false),
+            ("up --uplink lan=br-lan", false),
+            ("up --vxlan 4789", false),
+            ("up --ports-at-hosts", false),
+        ];
+        for (line, fits) in rows {
+            let up = Line::try_parse_from(line.split(' ')).unwrap().up;
+            up.validate().unwrap();
+            up.fit(Isolation::Namespaces).unwrap();
+            assert_eq!(up.fit(Isolation::Processes).is_ok(), fits, "{line}");
         }
     }
 }

@@ -3,7 +3,9 @@
 use super::cell_file::{CellFile, HostEntry, Kind, Process};
 use super::isolation::Isolation;
 use super::mark::replace_file;
-use super::{certificates, plan};
+use super::ports::Ports;
+use super::uplinks::Uplink;
+use super::{certificates, network, plan};
 use crate::config::listener::ListenerSection;
 use crate::config::scheduler::{ClusterSection, DockerSection, NodesSection, RaftSection};
 use crate::config::{KeeperConfig, NodeConfig, SchedulerConfig, SwitchConfig};
@@ -13,10 +15,11 @@ use berth_node::hypervisor::qemu::AcceleratorChoice;
 use berth_node::keeper::Timers;
 use berth_node::options::{
     BackupStoreOptions, CapacityOptions, CloneOptions, DeadlineOptions, GuestEgress,
-    HypervisorKind, Limits, ReserveOptions, TlsOptions,
+    HypervisorKind, Limits, NetworkDriver, ReserveOptions, TlsOptions,
 };
 use berth_node::output::syslog::SyslogOptions;
 use berth_node::registry::RegistryOptions;
+use berth_node::switch::{SSH_PORT, UplinkOptions};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -30,6 +33,11 @@ pub struct Choices {
     pub host_cpu_milli: u64,
     pub host_memory_mib: u64,
     pub registries: RegistryOptions,
+    /// Dealt to the hosts in turn.
+    pub network_drivers: Vec<NetworkDriver>,
+    pub uplinks: Vec<Uplink>,
+    pub vxlan: Option<u16>,
+    pub ports_at_hosts: bool,
 }
 
 /// Name of the endpoint that every replica serves.
@@ -44,7 +52,7 @@ pub fn write(state: &Path, cell: &CellFile, choices: &Choices) -> Result<()> {
             Kind::Scheduler => toml::to_string(&scheduler(state, cell, process, choices)?),
             Kind::Node => toml::to_string(&node(state, cell, process, choices)?),
             Kind::Keeper => toml::to_string(&keeper(cell, process)?),
-            Kind::Switch => toml::to_string(&switch(state, cell, process)?),
+            Kind::Switch => toml::to_string(&switch(state, cell, process, choices)?),
         };
         let text = text.with_context(|| format!("cannot write down {}", process.label()))?;
         replace_file(&process.config, text.as_bytes())?;
@@ -99,6 +107,7 @@ fn scheduler(
     choices: &Choices,
 ) -> Result<SchedulerConfig> {
     Ok(SchedulerConfig {
+        fence: Default::default(),
         replica: process.number.into(),
         data: plan::data_directory(state, process),
         tls: certificates::files(state, cell, &process.config).into(),
@@ -137,7 +146,7 @@ fn node(state: &Path, cell: &CellFile, process: &Process, choices: &Choices) -> 
         host_name: host.name.clone(),
         cluster: host.cluster.clone(),
         domain: Vec::new(),
-        networks: Vec::new(),
+        networks: choices.uplinks.iter().map(|uplink| uplink.name.clone()).collect(),
         labels: BTreeMap::new(),
         resources: BTreeMap::new(),
         schedulers: replicas(cell, "nodes")
@@ -173,6 +182,8 @@ fn node(state: &Path, cell: &CellFile, process: &Process, choices: &Choices) -> 
             Isolation::Namespaces => GuestEgress::Allow,
             Isolation::Processes => GuestEgress::LoopbackProtected,
         },
+        closed: Vec::new(),
+        network_driver: network_driver(&choices.network_drivers, host.number),
         cgroup_parent: "/".into(),
         // All hosts are this machine, need each template only once, and share its memory.
         clones: CloneOptions {
@@ -185,6 +196,12 @@ fn node(state: &Path, cell: &CellFile, process: &Process, choices: &Choices) -> 
         // Who asks for containers here is who runs the machine.
         syslog: SyslogOptions { servers: vec!["unix:///dev/log".to_owned()] },
     })
+}
+
+/// Hosts count from 1.
+fn network_driver(drivers: &[NetworkDriver], host: u16) -> NetworkDriver {
+    let turn = usize::from(host.saturating_sub(1));
+    drivers.iter().cycle().nth(turn).copied().unwrap_or_default()
 }
 
 /// One for all hosts, beside the cell's own files.
@@ -201,15 +218,42 @@ fn keeper(cell: &CellFile, process: &Process) -> Result<KeeperConfig> {
         host_id: host.id,
         run_directory: host.run.clone(),
         datastores: datastores(cell, host),
+        // All hosts are this machine, which is nobody's to reset.
+        watchdog: None,
         timers: Timers::default(),
     })
 }
 
-fn switch(state: &Path, cell: &CellFile, process: &Process) -> Result<SwitchConfig> {
+fn switch(
+    state: &Path,
+    cell: &CellFile,
+    process: &Process,
+    choices: &Choices,
+) -> Result<SwitchConfig> {
+    let host = host(cell, process)?;
+    let node = cell
+        .processes
+        .iter()
+        .find(|process| process.kind == Kind::Node && process.number == host.number)
+        .with_context(|| format!("host {} has no node", host.name))?;
     Ok(SwitchConfig {
-        run_directory: host(cell, process)?.run.clone(),
+        run_directory: host.run.clone(),
         state_directory: plan::data_directory(state, process),
+        // The same port, over UDP.
+        tunnel: Some(address(node, "stream")?),
+        // Where users of this machine look for them.
+        publish_namespace: (cell.subnet.is_some() && !choices.ports_at_hosts)
+            .then(|| network::machine_namespace_path(&cell.name)),
+        // Schedulers listen there.
+        own_ports: Ports::new(cell.port_base)?.all().chain([SSH_PORT]).collect(),
+        vxlan: choices.vxlan,
+        uplinks: choices.uplinks.iter().map(uplink).collect(),
     })
+}
+
+fn uplink(uplink: &Uplink) -> (String, UplinkOptions) {
+    let bridge = Some(uplink.bridge.clone());
+    (uplink.name.clone(), UplinkOptions { bridge, ..UplinkOptions::default() })
 }
 
 /// Every directory that a process of this cell expects to be there.
@@ -223,4 +267,18 @@ pub fn make_directories(state: &Path, cell: &CellFile) -> Result<()> {
             .with_context(|| format!("cannot make {}", folder.display()))?;
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn drivers_are_dealt_to_hosts_in_turn() {
+        use NetworkDriver::{Kernel, Switch};
+        let dealt = |drivers: &[_]| [1, 2, 3].map(|host| network_driver(drivers, host));
+        assert_eq!(dealt(&[Kernel, Switch]), [Kernel, Switch, Kernel]);
+        assert_eq!(dealt(&[Kernel]), [Kernel; 3]);
+        assert_eq!(dealt(&[]), [Switch; 3]);
+    }
 }

@@ -89,4 +89,13 @@ mod tests {
         assert!(rules.contains("ip daddr 192.0.2.53 meta l4proto { tcp, udp } th dport 53 accept"));
         assert!(rules.contains("table inet berth-b {"));
     }
+
+    /// Some machines send through these rules what only crosses the bridge: frames between switches, too.
+    #[test]
+    fn hosts_reach_each_other_by_any_protocol() {
+        let subnet = super::super::subnet::choose("b", &[]).unwrap();
+        let rules = rules("b", subnet, &[7131], &[]);
+        let (_, forward) = rules.split_once("chain forward").unwrap();
+        assert!(forward.contains("policy accept;\n    iifname \"b-br\" accept\n"), "{rules}");
+    }
 }

@@ -34,6 +34,7 @@ pub mod state;
 mod subnet;
 mod summary;
 mod tools;
+mod uplinks;
 
 use crate::clock;
 use crate::logging::LogFormat;
@@ -133,6 +134,7 @@ fn prepare(
     };
     let identity = Identity::load_or_create(state, &wanted)?;
     let (isolation, reason) = isolation::decide(arguments.isolation)?;
+    arguments.fit(isolation)?;
     let network_was_there = network::exists(&arguments.name);
     // From the choice of a subnet until it is taken.
     let machine = match isolation {
@@ -274,6 +276,10 @@ async fn start(run: &mut Run, arguments: &UpArguments, progress: &mut Progress) 
         host_cpu_milli: share.cpu_milli,
         host_memory_mib: share.memory_mib,
         registries: arguments.registries(),
+        network_drivers: arguments.network_drivers.iter().map(|driver| (*driver).into()).collect(),
+        uplinks: arguments.uplinks.clone(),
+        vxlan: arguments.vxlan,
+        ports_at_hosts: arguments.ports_at_hosts,
     };
     configs::write(&state, &run.cell, &choices)?;
     run.resolver.write(&state)?;
@@ -292,6 +298,7 @@ async fn start(run: &mut Run, arguments: &UpArguments, progress: &mut Progress) 
                 network::Network { name: run.cell.name.clone(), subnet, hosts: arguments.hosts };
             let nodes: Vec<u16> = run.cell.addresses("nodes").map(|nodes| nodes.port()).collect();
             let mut notes = network.set_up(&machine, &nodes, &run.resolver)?.into_iter();
+            uplinks::set_up(&run.cell.name, arguments.hosts, &arguments.uplinks)?;
             progress.done(notes.next().unwrap_or_default());
             notes.for_each(|note| progress.note(note));
         }

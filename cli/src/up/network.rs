@@ -13,7 +13,7 @@ use super::firewall;
 use super::resolver::Resolver;
 use super::shell::run;
 use super::subnet::{self, Subnet};
-use super::tools;
+use super::{tools, uplinks};
 use anyhow::{Context, Result, bail};
 use std::fs::File;
 use std::os::fd::AsFd;
@@ -48,6 +48,15 @@ pub fn namespace_path(name: &str, host: u16) -> PathBuf {
     Path::new("/run/netns").join(namespace(name, host))
 }
 
+/// The machine's own namespace gets this name, for switches to serve published ports there.
+fn machine_namespace(name: &str) -> String {
+    format!("{name}-up")
+}
+
+pub fn machine_namespace_path(name: &str) -> PathBuf {
+    Path::new("/run/netns").join(machine_namespace(name))
+}
+
 /// Whether this process may make namespaces here; if not, why.
 pub fn available() -> Result<(), String> {
     if !rustix::process::geteuid().is_root() {
@@ -70,7 +79,7 @@ pub fn exists(name: &str) -> bool {
     has_link(&bridge(name))
 }
 
-fn has_link(link: &str) -> bool {
+pub fn has_link(link: &str) -> bool {
     Path::new("/sys/class/net").join(link).exists()
 }
 
@@ -108,6 +117,7 @@ impl Network {
         resolver: &Resolver,
     ) -> Result<Vec<String>> {
         self.set_up_bridge()?;
+        self.name_machine()?;
         for host in 1..=self.hosts {
             self.set_up_host(host)
                 .with_context(|| format!("cannot join host {host} to the network"))?;
@@ -157,7 +167,10 @@ impl Network {
     fn set_up_bridge(&self) -> Result<()> {
         let bridge = bridge(&self.name);
         if !has_link(&bridge) {
-            run("ip", &["link", "add", &bridge, "type", "bridge"])?;
+            // Without one of its own it takes the lowest of its ports', and changes it when a port
+            // comes or goes: hosts then send to an address that is no more.
+            let mac = self.subnet.bridge_mac();
+            run("ip", &["link", "add", &bridge, "address", &mac, "type", "bridge"])?;
         }
         // IPv4 only: nothing of the machine is to be reached by a link-local address either.
         let ipv6 = format!("/proc/sys/net/ipv6/conf/{bridge}/disable_ipv6");
@@ -166,6 +179,14 @@ impl Network {
         }
         run("ip", &["addr", "replace", &format!("{}/24", self.subnet.bridge()), "dev", &bridge])?;
         run("ip", &["link", "set", &bridge, "up"])?;
+        Ok(())
+    }
+
+    fn name_machine(&self) -> Result<()> {
+        if !machine_namespace_path(&self.name).exists() {
+            let own = std::process::id().to_string();
+            run("ip", &["netns", "attach", &machine_namespace(&self.name), &own])?;
+        }
         Ok(())
     }
 
@@ -213,14 +234,20 @@ impl Network {
             if namespace_path(&self.name, host).exists() {
                 attempt(run("ip", &["netns", "del", &namespace(&self.name, host)]).map(drop));
             }
-            // Goes with its namespace, but not if a process still holds that.
-            let machine_end = format!("{}-v{host}", self.name);
-            if has_link(&machine_end)
-                && let Err(error) = run("ip", &["link", "del", &machine_end])
-                && has_link(&machine_end)
-            {
-                attempt(Err(error));
+            // They go with their namespace, but not if a process still holds that.
+            let own = format!("{}-v{host}", self.name);
+            for machine_end in std::iter::once(own).chain(uplinks::machine_ends(&self.name, host)) {
+                if has_link(&machine_end)
+                    && let Err(error) = run("ip", &["link", "del", &machine_end])
+                    && has_link(&machine_end)
+                {
+                    attempt(Err(error));
+                }
             }
+        }
+        if machine_namespace_path(&self.name).exists() {
+            // Only the name goes.
+            attempt(run("ip", &["netns", "del", &machine_namespace(&self.name)]).map(drop));
         }
         if exists(&self.name) {
             attempt(run("ip", &["link", "del", &bridge(&self.name)]).map(drop));

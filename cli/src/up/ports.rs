@@ -11,6 +11,7 @@
 use anyhow::{Result, bail};
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
+use std::ops::Range;
 use std::path::Path;
 
 /// Most replicas, and most hosts, that one port layout has room for.
@@ -29,6 +30,11 @@ impl Ports {
             bail!("--port-base {base} must lie in 1024 to {}", u16::MAX - SPAN);
         }
         Ok(Self { base })
+    }
+
+    /// Those of every process that the cell may come to have.
+    pub fn all(self) -> Range<u16> {
+        self.base..self.base + SPAN
     }
 
     pub fn api(self, replica: u16) -> u16 {
@@ -135,7 +141,7 @@ mod tests {
                 ports.metrics(member),
             ] {
                 assert!(taken.insert(port), "{port} twice");
-                assert!((7100..7100 + SPAN).contains(&port), "{port} outside of the span");
+                assert!(ports.all().contains(&port), "{port} outside of the span");
             }
         }
         assert!(taken.insert(ports.stream(1, true)));

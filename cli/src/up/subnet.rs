@@ -22,6 +22,12 @@ impl Subnet {
         Ipv4Addr::new(10, 83, self.third, 1)
     }
 
+    /// Locally administered, and ends with the bridge's IP address.
+    pub fn bridge_mac(self) -> String {
+        let [first, second, third, last] = self.bridge().octets();
+        format!("06:00:{first:02x}:{second:02x}:{third:02x}:{last:02x}")
+    }
+
     /// Host `number`, counted from 1 to 200.
     pub fn host(self, number: u16) -> Ipv4Addr {
         let last = u8::try_from(10 + number.min(200)).unwrap_or(u8::MAX);

@@ -40,6 +40,7 @@ fn text(state: &Path, cell: &CellFile, adopted: usize) -> String {
         "\nTry, in another terminal after these exports:\n\
          \x20 docker load -i busybox.tar    # `cargo xtask images` makes it; any archive of `docker save`\n\
          \x20 docker run --rm busybox uname -r\n\
+         \x20 docker run -d -p 8080:80 busybox httpd -f -h /etc    # see localhost:8080/hosts\n\
          \x20 {} get hosts\n",
         program()
     ));

@@ -1,7 +1,9 @@
-//! `berth bench`: measures the control plane on a cell of its own, and storage on one that is up;
-//! `berth-simulate` does the work.
+//! `berth bench`: measures the control plane on a cell of its own, storage and networks on one that is
+//! up; `berth-simulate` does the work.
 //!
 //! Ends non-zero when a check fails: figures of a run that went wrong mean nothing.
+
+mod network;
 
 use super::output;
 use anyhow::{Context, Result, ensure};
@@ -10,7 +12,7 @@ use berth_simulate::{Sheet, drs, failover, host_size, pack, place, plan, rules, 
 use clap::{Subcommand, ValueEnum, value_parser};
 use std::path::PathBuf;
 
-/// Measure the control plane on a cell made for it, or the storage of one that is up.
+/// Measure the control plane on a cell made for it, or storage and networks of one that is up.
 #[derive(Debug, Subcommand)]
 pub enum Case {
     /// The planning process in memory: a cell 85 % full, placements coming and going.
@@ -37,6 +39,8 @@ pub enum Case {
     Etcd(EtcdArguments),
     /// Disks, volumes and snapshots of a cell that is up, beside its host and a Docker Engine.
     Storage(StorageArguments),
+    /// Networks of a cell that is up, beside those of a Docker Engine.
+    Network(network::Arguments),
     /// One replica of `place`.
     #[command(hide = true)]
     Replica { configuration: PathBuf },
@@ -302,6 +306,10 @@ pub async fn run(case: Case) -> Result<()> {
             let options = storage::Options { docker, engine, directory, volumes, seconds };
             show(&storage::run(&options, &program()?).await?, json)
         }
+        Case::Network(arguments) => {
+            let (options, json) = arguments.options();
+            show(&berth_simulate::network::run(&options, &program()?).await?, json)
+        }
         Case::Replica { configuration } => Ok(place::run_replica(&configuration).await?),
     }
 }
@@ -387,9 +395,8 @@ mod tests {
         }
         parse("pack --trace azure:x.csv --first 50000 --host 40,112").unwrap();
         parse("storage --docker tcp://127.0.0.1:7111 --volumes 10 --json").unwrap();
-        for case in ["startup", "network"] {
-            assert_eq!(parse(case).unwrap_err(), clap::error::ErrorKind::InvalidSubcommand);
-        }
+        parse("network --pair switch=h1,h2 --pair kernel=h3,h4 --networks 10 --json").unwrap();
+        assert_eq!(parse("startup").unwrap_err(), clap::error::ErrorKind::InvalidSubcommand);
     }
 
     #[test]

@@ -3,7 +3,7 @@
 use super::connection::Connection;
 use super::refused::told;
 use super::units::{parse_bytes, parse_cpus};
-use super::{drain, get, output};
+use super::{drain, get, incident, mobility, output};
 use anyhow::{Context, Result};
 use berth_client::WriteOptions;
 use berth_client::view::{
@@ -11,7 +11,7 @@ use berth_client::view::{
     QuotaPatch, QuotaView,
 };
 
-/// Take a host out of placing, or put it back.
+/// Take a host out of placing, or put it back. What runs there stays; `berth host drain` moves it.
 #[derive(Clone, Debug, clap::Args)]
 pub struct MaintenanceArguments {
     /// Name or id.
@@ -25,6 +25,27 @@ pub struct MaintenanceArguments {
 
 #[derive(Clone, Debug, clap::Subcommand)]
 pub enum HostVerb {
+    /// Show how a host stands, what is left on it, and what holds that.
+    Status {
+        /// Name or id.
+        host: String,
+        #[command(flatten)]
+        connection: Connection,
+    },
+    /// Place nothing new on a host, and move what runs there to others.
+    Drain(mobility::drain::Arguments),
+    /// End its drain, its shutdown or its maintenance.
+    Undrain {
+        /// Name or id.
+        host: String,
+        #[command(flatten)]
+        connection: Connection,
+    },
+    /// Empty a host by its cluster's shutdown policy, so that you can switch it off.
+    Shutdown(mobility::drain::ShutdownArguments),
+    /// The same for one that you will reboot: the policy `conditional` then keeps them for its return.
+    Reboot(mobility::drain::ShutdownArguments),
+    Fence(incident::FenceArguments),
     /// Forget a host that is silent and holds nothing.
     Delete {
         /// Name or id.
@@ -50,6 +71,7 @@ pub enum ClusterVerb {
         #[command(flatten)]
         connection: Connection,
     },
+    UpgradeHosts(mobility::upgrade::Arguments),
     /// Delete a cluster without hosts.
     Delete {
         /// Name or id.
@@ -182,6 +204,14 @@ pub async fn maintenance(arguments: MaintenanceArguments) -> Result<()> {
 
 pub async fn host(verb: HostVerb) -> Result<()> {
     match verb {
+        HostVerb::Status { host, connection } => mobility::drain::status(&host, &connection).await,
+        HostVerb::Drain(arguments) => mobility::drain::drain(arguments).await,
+        HostVerb::Undrain { host, connection } => {
+            maintenance(MaintenanceArguments { host, off: true, connection }).await
+        }
+        HostVerb::Shutdown(arguments) => mobility::drain::shut_down(arguments, false).await,
+        HostVerb::Reboot(arguments) => mobility::drain::shut_down(arguments, true).await,
+        HostVerb::Fence(arguments) => incident::fence(arguments).await,
         HostVerb::Delete { host, connection } => {
             told(connection.client()?.delete_host(&host, &OPTIONS).await)
                 .with_context(|| format!("`{host}` was not deleted"))?;
@@ -203,6 +233,7 @@ pub async fn cluster(verb: ClusterVerb) -> Result<()> {
             let view = told(answer).context("the cluster was not created")?;
             get::print(&get::CLUSTERS, &view, connection.output)
         }
+        ClusterVerb::UpgradeHosts(arguments) => mobility::upgrade::run(arguments).await,
         ClusterVerb::Delete { cluster, connection } => {
             told(connection.client()?.delete_cluster(&cluster, &OPTIONS).await)
                 .with_context(|| format!("`{cluster}` was not deleted"))?;

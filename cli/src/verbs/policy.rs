@@ -9,7 +9,7 @@ use super::refused::told;
 use super::units::{parse_bytes, parse_cpus};
 use anyhow::{Context, Result};
 use berth_client::WriteOptions;
-use berth_client::view::{AdmissionView, PolicyRequest, PolicyView};
+use berth_client::view::{AdmissionView, PolicyRequest, PolicyView, PortHosts};
 use berth_model::Strategy;
 
 /// Change a cluster's policy; `berth get policies` shows it.
@@ -67,6 +67,9 @@ pub struct Set {
     /// The CPU model that every host can give, as QEMU names it.
     #[arg(long, value_name = "MODEL")]
     cpu_model: Option<String>,
+    /// Which hosts serve published ports.
+    #[arg(long, value_enum, value_name = "HOSTS")]
+    published_ports: Option<PortHostsName>,
     #[command(flatten)]
     connection: Connection,
 }
@@ -87,6 +90,23 @@ impl From<StrategyName> for Strategy {
             StrategyName::Pack => Strategy::Pack,
             StrategyName::Spread => Strategy::Spread,
             StrategyName::Balance => Strategy::Balance,
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+enum PortHostsName {
+    /// Each host of the cluster.
+    EveryHost,
+    /// That of the container VM alone.
+    WhereItRuns,
+}
+
+impl From<PortHostsName> for PortHosts {
+    fn from(name: PortHostsName) -> Self {
+        match name {
+            PortHostsName::EveryHost => PortHosts::EveryHost,
+            PortHostsName::WhereItRuns => PortHosts::WhereItRuns,
         }
     }
 }
@@ -119,6 +139,11 @@ impl Set {
             admission: Some(self.admission()?.unwrap_or(held.admission)),
             preemption: Some(self.preemption.unwrap_or(held.preemption)),
             cpu_model: Some(self.cpu_model.clone().unwrap_or(held.cpu_model)),
+            // A scheduler of an older release does not know it.
+            published_ports: self
+                .published_ports
+                .map(PortHosts::from)
+                .or(Some(held.published_ports).filter(|ports| *ports != PortHosts::default())),
         })
     }
 

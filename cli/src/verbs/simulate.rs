@@ -1,10 +1,11 @@
-//! `berth simulate`: whole cells in virtual time, decided by a seed; `berth-simulate` does the work.
+//! `berth simulate`: whole cells in virtual time, decided by a seed or a scenario; `berth-simulate` does the work.
 //!
 //! Ends non-zero when a run fails; the same seed with `--trace-log` shows what led to it.
 
 use super::output;
 use crate::up::progress;
 use anyhow::{Context, Result, ensure};
+use berth_simulate::ha;
 use berth_simulate::storm::{self, Report, Trace, Verdict};
 use clap::{Subcommand, value_parser};
 use std::fs::File;
@@ -16,6 +17,18 @@ use std::path::PathBuf;
 pub enum Case {
     /// A cell whose schedulers, disks, networks and hosts fail, then heal; prints a line a seed.
     Cell(CellArguments),
+    /// Scenarios of high availability, held against what a peer did in them; prints a line a scenario.
+    Ha(HaArguments),
+}
+
+#[derive(Debug, clap::Args)]
+pub struct HaArguments {
+    /// As simulate/scenarios/ha.json of berth's sources.
+    #[arg(long, value_name = "FILE")]
+    scenarios: PathBuf,
+    /// Only those lines, without the table for people on standard error.
+    #[arg(long)]
+    json: bool,
 }
 
 #[derive(Debug, clap::Args)]
@@ -35,7 +48,30 @@ pub struct CellArguments {
 }
 
 pub async fn run(case: Case) -> Result<()> {
-    let Case::Cell(CellArguments { seed, seeds, steps, trace_log }) = case;
+    match case {
+        Case::Cell(arguments) => storms(arguments),
+        Case::Ha(arguments) => scenarios(arguments),
+    }
+}
+
+fn scenarios(HaArguments { scenarios: path, json }: HaArguments) -> Result<()> {
+    let unread = || format!("cannot read scenarios from {}", path.display());
+    let scenarios =
+        ha::read(&std::fs::read_to_string(&path).with_context(unread)?).with_context(unread)?;
+    let mut reports = Vec::new();
+    for report in scenarios.iter().map(ha::run) {
+        output::line(&serde_json::to_string(&report)?)?;
+        reports.push(report);
+    }
+    if !json {
+        progress::line(&ha::text(&reports));
+    }
+    let failed = reports.iter().filter(|report| report.verdict == ha::Verdict::Fail).count();
+    ensure!(failed == 0, "{failed} of {} scenarios failed", reports.len());
+    Ok(())
+}
+
+fn storms(CellArguments { seed, seeds, steps, trace_log }: CellArguments) -> Result<()> {
     if let Some(path) = trace_log {
         let file =
             File::create(&path).with_context(|| format!("cannot write {}", path.display()))?;
@@ -88,5 +124,12 @@ mod tests {
         assert!(parse("simulate cell --seed 5 --trace-log x").is_ok());
         assert!(parse("simulate cell --seeds 9 --trace-log x").is_err());
         assert!(parse("simulate cell --steps 0").is_err());
+    }
+
+    #[test]
+    fn scenarios_need_their_file() {
+        let parse = |line: &str| Line::try_parse_from(line.split(' '));
+        assert!(parse("simulate ha --scenarios x.json --json").is_ok());
+        assert!(parse("simulate ha").is_err());
     }
 }

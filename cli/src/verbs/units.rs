@@ -4,6 +4,8 @@ use berth_client::view::ResourcesView;
 use berth_model::host::Accelerator;
 use berth_model::{Bytes, MilliCpus};
 use chrono::{DateTime, SecondsFormat};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 
 /// A size for a flag: `512m`, `2g`, `1.5GiB`, `100000`; a bare number is bytes.
 pub fn parse_bytes(text: &str) -> Result<u64, String> {
@@ -41,6 +43,22 @@ fn parse_thousandths(text: &str) -> Option<u64> {
     }
     let fraction: u64 = format!("{fraction:0<3}").parse().ok()?;
     whole.parse::<u64>().ok()?.checked_mul(1000)?.checked_add(fraction)
+}
+
+/// One of several words for a flag, as the API writes them.
+pub fn parse_word<T: DeserializeOwned>(text: &str) -> Result<T, String> {
+    serde_json::from_value(text.into()).map_err(|error| error.to_string())
+}
+
+/// What [`parse_word`] reads.
+pub fn word(value: &impl Serialize) -> String {
+    let written = serde_json::to_value(value).unwrap_or_default();
+    written.as_str().unwrap_or_default().to_owned()
+}
+
+/// Milliseconds as `6.10 s`.
+pub fn seconds(ms: u64) -> String {
+    format!("{}.{:02} s", ms / 1000, ms % 1000 / 10)
 }
 
 pub fn bytes(bytes: u64) -> String {

@@ -6,8 +6,8 @@ use crate::{Outcome, now};
 use berth_model::confinement::{Confinement, Limits};
 use berth_model::guest::{
     BASE_SERIAL, Capabilities, DELTA_SERIAL, ExitCause, ExitStatus, GuestNetwork, GuestSpec,
-    GuestToHost, HostToGuest, LOG_RESERVE, ProcessSpec, STDIN_WINDOW, Standing, StartFailure,
-    Stdio,
+    GuestToHost, HostToGuest, LOG_RESERVE, ProcessSpec, STDIN_DATA_MAX, STDIN_WINDOW, Standing,
+    StartFailure, Stdio,
 };
 use berth_model::ids::ContainerId;
 use berth_model::units::Bytes;
@@ -211,7 +211,7 @@ fn surroundings(parts: &Parts) -> Outcome<String> {
         "console",
         "10.0.0.9\tother",
         "10.0.2.15\tbox",
-        "nameserver 10.0.2.3",
+        "nameserver 10.0.2.3\nsearch example.org\n",
         "1777\n755\n755",
         "again",
         "1048576",
@@ -301,7 +301,7 @@ fn send_stdin(machine: &mut Machine, data: &[u8]) -> Outcome<()> {
     let mut credit = STDIN_WINDOW as usize;
     let mut sent = 0;
     while sent < data.len() {
-        let end = data.len().min(credit).min(sent + (32 << 10));
+        let end = data.len().min(credit).min(sent + STDIN_DATA_MAX);
         if end > sent {
             machine.send(&HostToGuest::StdinData { bytes: data[sent..end].to_vec() })?;
             sent = end;

@@ -17,8 +17,11 @@ pub fn blank(disk: &Path, size: Bytes) -> Outcome<()> {
     Ok(())
 }
 
-/// A base disk with busybox, and a blank delta disk.
-pub fn make(work: &Path) -> Outcome<(PathBuf, PathBuf)> {
+/// A base disk with the busybox of an unpacked package, and a blank delta disk.
+pub fn make(work: &Path, package: &Path) -> Outcome<(PathBuf, PathBuf)> {
+    let places = ["bin/busybox", "usr/bin/busybox"].map(|place| package.join(place));
+    let busybox = places.iter().find(|place| place.is_file());
+    let busybox = busybox.ok_or_else(|| format!("no busybox in {}", package.display()))?;
     let (root, base) = (work.join("root"), work.join("base.squashfs"));
     if root.exists() {
         fs::remove_dir_all(&root)?;
@@ -26,8 +29,8 @@ pub fn make(work: &Path) -> Outcome<(PathBuf, PathBuf)> {
     for directory in ["bin", "etc", "tmp", "home/app"] {
         fs::create_dir_all(root.join(directory))?;
     }
-    fs::copy("/bin/busybox", root.join("bin/busybox"))?;
-    let list = Command::new("/bin/busybox").arg("--list").output()?;
+    fs::copy(busybox, root.join("bin/busybox"))?;
+    let list = Command::new(busybox).arg("--list").output()?;
     for applet in String::from_utf8(list.stdout)?.lines().filter(|name| *name != "busybox") {
         std::os::unix::fs::symlink("busybox", root.join("bin").join(applet))?;
     }

@@ -4,7 +4,9 @@
 use crate::Outcome;
 use crate::cases::{Case, boot, check, exited, ready, shell, started};
 use crate::machine::{Parts, bytes_of, text_of};
-use berth_model::guest::{ExitCause, GuestToHost, HostToGuest, STDIN_WINDOW, Standing, Stdio};
+use berth_model::guest::{
+    ExitCause, GuestToHost, HostToGuest, STDIN_DATA_MAX, STDIN_WINDOW, Standing, Stdio,
+};
 use berth_wire::record::Stream;
 
 pub const CASES: &[(&str, Case)] = &[
@@ -24,7 +26,7 @@ fn reconnects(parts: &Parts) -> Outcome<String> {
     let mut credit = STDIN_WINDOW as usize;
     let (mut sent, mut cuts, mut stats) = (0, 0, 0);
     while sent < data.len() {
-        let end = data.len().min(credit).min(sent + 50_000);
+        let end = data.len().min(credit).min(sent + STDIN_DATA_MAX);
         if end > sent {
             machine.send(&HostToGuest::StdinData { bytes: data[sent..end].to_vec() })?;
             sent = end;

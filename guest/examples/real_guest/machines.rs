@@ -6,17 +6,22 @@ use crate::cases::{
 };
 use crate::machine::{Machine, Parts, text_of};
 use crate::{Outcome, now};
-use berth_model::guest::{ExitCause, GuestToHost, Standing, TmpfsMount};
+use berth_model::guest::{
+    ExitCause, GuestLease, GuestNic, GuestNics, GuestToHost, HostToGuest, Standing, Stdio,
+    TmpfsMount,
+};
 use berth_model::units::Bytes;
 use berth_wire::record::Stream;
 use std::io::{Read as _, Write as _};
-use std::net::{Ipv4Addr, TcpListener};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, TcpListener};
 use std::time::Duration;
 
 pub const CASES: &[(&str, Case)] = &[
     ("isolation", isolation),
     ("out_of_memory", out_of_memory),
     ("network", network),
+    ("nics", nics),
+    ("lease", lease),
     ("read_only_root", read_only_root),
     ("missing_disk", missing_disk),
     ("bare_machine", bare_machine),
@@ -108,6 +113,115 @@ fn network(parts: &Parts) -> Outcome<String> {
     }
     let heard = server.join().map_err(|_| "the server panicked")??;
     check("heard", heard.as_str(), "hello\n")?;
+    Ok(String::new())
+}
+
+/// Its container joins and leaves networks. Nobody else is on them, so it is asked what it has.
+fn nics(parts: &Parts) -> Outcome<String> {
+    let mut spec = shell(
+        "while read line; do ip -4 addr | awk '$1 == \"inet\" && $NF != \"lo\" { print $NF, $2 }'; \
+         ip route | awk '$1 == \"default\" { print $3 }'; \
+         ip -6 addr | awk '$4 == \"global\" { print $2 }'; \
+         ip -6 route | awk '$1 == \"default\" { print $3 }'; grep box /etc/hosts; \
+         cat /etc/resolv.conf; echo $line; done",
+    );
+    spec.process.stdio = Stdio::Pipes { stdin: true };
+    let nic = |slot: u8, is_way_out: bool| {
+        let at = |host| Ipv4Addr::new(172, 18 + slot, 0, host);
+        let mac = [0x52, 0x54, 0, 0, 0, 0x50 + slot];
+        let gateway = is_way_out.then(|| at(1));
+        // Only the first network has IPv6.
+        let at6 = |host| Ipv6Addr::new(0xfd00, 1, 0, 0, 0, 0, 0xac12, host);
+        let gateway6 = (slot == 0 && is_way_out).then(|| at6(1));
+        GuestNic {
+            slot,
+            mac,
+            address: at(2),
+            prefix: 16,
+            mtu: 1400,
+            gateway,
+            address6: (slot == 0).then(|| (at6(2), 64)),
+            gateway6,
+            lease: None,
+        }
+    };
+    let steps = [
+        (
+            vec![nic(0, true), nic(2, false)],
+            "eth0 172.18.0.2/16\neth2 172.20.0.2/16\n172.18.0.1\n\
+             fd00:1::ac12:2/64\nfd00:1::ac12:1\n\
+             172.18.0.2\tbox\nfd00:1::ac12:2\tbox\n172.20.0.2\tbox\n\
+             nameserver 172.18.0.1\nfirst\n",
+        ),
+        (
+            vec![nic(2, true)],
+            "eth2 172.20.0.2/16\n172.20.0.1\n172.20.0.2\tbox\nnameserver 172.20.0.1\nsecond\n",
+        ),
+        (vec![], "third\n"),
+        (
+            vec![nic(2, false), nic(0, true)],
+            "eth0 172.18.0.2/16\neth2 172.20.0.2/16\n172.18.0.1\n\
+             fd00:1::ac12:2/64\nfd00:1::ac12:1\n\
+             172.20.0.2\tbox\n172.18.0.2\tbox\nfd00:1::ac12:2\tbox\n\
+             nameserver 172.18.0.1\nlast\n",
+        ),
+    ];
+    let mut machine = Machine::boot(parts, "nics", 256)?;
+    ready(&mut machine)?;
+    let mut expected = String::new();
+    for (nics, text) in steps {
+        let slots: Vec<u8> = nics.iter().map(|nic| nic.slot).collect();
+        let dns = nics.iter().filter_map(|nic| nic.gateway.map(IpAddr::from)).collect();
+        let nics = GuestNics { nics, dns, dns_search: vec![], dns_options: vec![] };
+        machine.send(&HostToGuest::SetNics(Box::new(nics)))?;
+        if expected.is_empty() {
+            set_up(&mut machine, &spec)?;
+        }
+        let set = machine.expect("NICs", |message| match message {
+            GuestToHost::NicsSet { slots } => Some(slots.clone()),
+            _ => None,
+        })?;
+        check("slots", set, slots)?;
+        let name = text.lines().last().unwrap_or_default();
+        machine.send(&HostToGuest::StdinData { bytes: format!("{name}\n").into_bytes() })?;
+        expected.push_str(text);
+        machine.log_until(name, |log| text_of(log, Stream::Stdout).contains(name))?;
+        let said = text_of(&machine.log()?, Stream::Stdout);
+        check("what it has", said.as_str(), expected.as_str())?;
+    }
+    machine.send(&HostToGuest::StdinEof)?;
+    exited(&mut machine)?;
+    machine.power_off()?;
+    Ok(String::new())
+}
+
+/// The server of QEMU's network renews an address; where there is none, it goes.
+fn lease(parts: &Parts) -> Outcome<String> {
+    let network = user_network();
+    for (server, addresses) in [(2, "1\n"), (99, "0\n")] {
+        let mut machine = Machine::boot(parts, &format!("lease_{server}"), 256)?;
+        ready(&mut machine)?;
+        let nic = GuestNic {
+            slot: 0,
+            mac: network.mac,
+            address: network.address,
+            prefix: network.prefix,
+            mtu: 1400,
+            gateway: network.gateway,
+            address6: None,
+            gateway6: None,
+            lease: Some(GuestLease { server: Ipv4Addr::new(10, 0, 2, server), seconds: 4 }),
+        };
+        let nics =
+            GuestNics { nics: vec![nic], dns: vec![], dns_search: vec![], dns_options: vec![] };
+        machine.send(&HostToGuest::SetNics(Box::new(nics)))?;
+        // Longer than it was lent.
+        set_up(&mut machine, &shell("sleep 8; ip -4 addr show eth0 | grep -c 'inet '"))?;
+        exited(&mut machine)?;
+        let said = text_of(&machine.log()?, Stream::Stdout);
+        machine.power_off()?;
+        check(&format!("addresses of 10.0.2.{server}"), said.as_str(), addresses)?;
+    }
     Ok(String::new())
 }
 

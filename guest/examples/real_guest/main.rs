@@ -1,9 +1,9 @@
 //! Boots the agent in real guests and holds it to what it promises.
 //!
-//! `cargo run -p berth-guest --example real_guest -- KERNEL_PACKAGE AGENT WORK [CASE...]`: the
-//! directory that Debian's kernel package was unpacked to, the static agent, a directory for disks
-//! and logs, and the cases to run (all if none is named). Needs QEMU, squashfs-tools, e2fsprogs and
-//! busybox-static. Prints one line a case; ends with 1 if one failed.
+//! `cargo run -p berth-guest --example real_guest -- AGENT BUSYBOX WORK [CASE...]`: the static agent,
+//! the directory that Debian's busybox-static was unpacked to, a directory for disks and logs, and the
+//! cases to run (all if none is named). Needs `BERTH_ASSETS` (kernel and initramfs), QEMU,
+//! squashfs-tools and e2fsprogs. Prints one line a case; ends with 1 if one failed.
 #![expect(clippy::print_stdout, reason = "a program for people")]
 
 mod asked;
@@ -24,26 +24,18 @@ pub type Outcome<T> = Result<T, Box<dyn std::error::Error>>;
 
 fn main() -> Outcome<()> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
-    let [kernel_package, agent, work, wanted @ ..] = &arguments[..] else {
-        return Err("usage: real_guest KERNEL_PACKAGE AGENT WORK [CASE...]".into());
+    let [agent, busybox, work, wanted @ ..] = &arguments[..] else {
+        return Err("usage: real_guest AGENT BUSYBOX WORK [CASE...]".into());
     };
-    let (kernel_package, work) = (PathBuf::from(kernel_package), PathBuf::from(work));
-    std::fs::create_dir_all(&work)?;
+    let assets = std::env::var_os("BERTH_ASSETS").map(PathBuf::from);
+    let assets = assets.ok_or("BERTH_ASSETS is not set: `cargo xtask env` prints it")?;
+    std::fs::create_dir_all(work)?;
     // Disks name each other by path.
-    let work = work.canonicalize()?;
-    let initramfs = work.join("initramfs");
-    initramfs::write(&initramfs, agent.as_ref(), &kernel_package)?;
-    let (base, blank) = disks::make(&work)?;
-    let kernel = match std::env::var_os("REAL_GUEST_KERNEL") {
-        Some(path) => path.into(),
-        None => std::fs::read_dir(kernel_package.join("boot"))?
-            .filter_map(Result::ok)
-            .map(|entry| entry.path())
-            .find(|path| {
-                path.file_name().is_some_and(|name| name.to_string_lossy().starts_with("vmlinuz"))
-            })
-            .ok_or("the kernel package holds no vmlinuz")?,
-    };
+    let work = std::fs::canonicalize(work)?;
+    let (base, blank) = disks::make(&work, busybox.as_ref())?;
+    let kernel = std::env::var_os("REAL_GUEST_KERNEL");
+    let kernel = kernel.map_or_else(|| assets.join("vmlinuz"), PathBuf::from);
+    let initramfs = assets.join("initramfs.img");
     let parts = Parts { work, kernel, initramfs, agent: agent.into(), base, blank };
     let mut failed = 0;
     let cases = [cases::CASES, links::CASES, machines::CASES, asked::CASES, volumes::CASES];

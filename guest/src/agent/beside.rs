@@ -278,22 +278,22 @@ impl Beside {
             self.process.stdin = None;
             return true;
         }
-        if self.stdin.front().is_empty() {
-            return false;
-        }
-        match pipe.write(self.stdin.front()) {
-            Ok(None) => false,
-            Ok(Some(count)) => {
-                self.stdin.took(count);
-                true
+        let mut moved = false;
+        // As much as it holds: between two turns of the agent the processor may go to whoever reads it.
+        while !self.stdin.front().is_empty() {
+            match pipe.write(self.stdin.front()) {
+                Ok(None) => break,
+                Ok(Some(count)) => self.stdin.took(count),
+                // Nobody reads it any more.
+                Err(_) => {
+                    self.process.stdin = None;
+                    self.stdin.discard();
+                    return true;
+                }
             }
-            // Nobody reads it any more.
-            Err(_) => {
-                self.process.stdin = None;
-                self.stdin.discard();
-                true
-            }
+            moved = true;
         }
+        moved
     }
 
     /// How it ended, once nothing more is to come of it. `hurry`: the container ends.

@@ -1,7 +1,8 @@
 //! Health checks: processes beside the main one that nobody attaches to.
 //!
-//! Promises: one at a time; one that takes too long is killed and has failed; none runs while the
-//! container is halted, and one that a halt caught says nothing of how the container is.
+//! Promises: one at a time; one that takes too long is killed with its process group and has failed;
+//! none runs while the container is halted, and one that a halt caught says nothing of how the
+//! container is.
 
 use super::{Agent, Phase, SIGKILL, tolerate};
 use crate::clock;
@@ -71,7 +72,7 @@ impl Checks {
             return;
         }
         if let Some(running) = self.running.take().filter(|running| running.exit.is_none()) {
-            tolerate(running.process.kill(SIGKILL));
+            tolerate(running.process.kill_with_group());
         }
         self.next = self.watch.next(clock::uptime_ns());
     }
@@ -168,7 +169,7 @@ impl Agent {
         if now >= running.by && !running.late {
             running.late = true;
             running.by = u64::MAX;
-            tolerate(running.process.kill(SIGKILL));
+            tolerate(running.process.kill_with_group());
         }
         let Some((code, failure)) = running.carry(&self.poller, &mut self.buffer) else {
             return false;
@@ -204,11 +205,22 @@ impl Agent {
 mod tests {
     use super::*;
     use berth_model::guest::Capabilities;
-    use std::os::unix::process::ExitStatusExt as _;
+    use std::io::Read as _;
+    use std::os::unix::process::{CommandExt as _, ExitStatusExt as _};
+    use std::process::Command;
 
     #[test]
-    fn a_check_that_a_halt_catches_is_forgotten() {
-        let (process, mut child) = Process::outside(CHECK, &Poller::new().unwrap());
+    fn a_check_that_a_halt_catches_is_forgotten_and_leaves_no_child() {
+        let mut child = Command::new("sh")
+            .args(["-c", "(sleep 30; echo left) & echo; wait"])
+            .process_group(0)
+            .stdout(std::process::Stdio::piped())
+            .spawn()
+            .unwrap();
+        let mut output = child.stdout.take().unwrap();
+        // By then it has a child.
+        output.read_exact(&mut [0]).unwrap();
+        let process = Process::outside(&child, CHECK, &Poller::new().unwrap());
         let check = HealthCheck {
             command: vec!["true".to_owned()],
             interval_ms: 10_000,
@@ -246,6 +258,7 @@ mod tests {
         };
         checks.halt(true);
         assert_eq!(child.wait().unwrap().signal(), Some(i32::from(SIGKILL)));
+        assert_eq!(std::io::read_to_string(output).unwrap(), "");
         assert_eq!((checks.running.is_none(), checks.deadline()), (true, None));
         checks.halt(false);
         assert!(checks.deadline().is_some_and(|next| next >= 10_000_000_000));

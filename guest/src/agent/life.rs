@@ -3,6 +3,7 @@
 use super::health::Checks;
 use super::{Agent, Ended, Phase, tolerate};
 use crate::container::{News, Process};
+use crate::host_files::HostFiles;
 use crate::output::Output;
 use crate::power::say;
 use crate::root::Root;
@@ -10,7 +11,7 @@ use crate::source::{End, MAIN, Source, Token};
 use crate::stall::StallWatch;
 use crate::trouble::{Trouble, While as _};
 use crate::volumes::Volumes;
-use crate::{cgroup, clock, devices, host_files, network};
+use crate::{cgroup, clock, devices, network};
 use berth_model::guest::{
     ExitCause, ExitStatus, GuestSpec, GuestToHost, LOG_PORT, Standing, StartFailure,
 };
@@ -55,7 +56,10 @@ impl Agent {
     /// Everything between the mounted root and the running child.
     fn surround(&mut self, spec: &GuestSpec, volumes: &mut Volumes) -> Result<Process, Trouble> {
         volumes.mount(spec, &mut self.uevents)?;
-        host_files::write(spec)?;
+        let told = self.nics.take();
+        let are_told = told.is_some();
+        let nics = told.map(|nics| *nics).or_else(|| spec.network.as_ref().map(network::only));
+        self.host_files = Some(HostFiles::write(spec, nics.as_ref())?);
         cgroup::make(spec)?;
         let group = cgroup::events()?;
         self.poller.add_notice(Token::Group, &group)?;
@@ -67,7 +71,13 @@ impl Agent {
                 Err(trouble) => say(&trouble.text()),
             }
         }
-        self.interface = network::set_up(spec.network.as_ref(), &mut self.uevents)?;
+        network::begin()?;
+        if let Some(nics) = &nics {
+            self.interfaces.follow(&nics.nics, &mut self.uevents)?;
+        }
+        if are_told {
+            self.tell(GuestToHost::NicsSet { slots: self.interfaces.slots() });
+        }
         if self.rehearsing {
             super::rehearsal::provide_program()?;
         }

@@ -23,6 +23,8 @@ use crate::boot::Machine;
 use crate::clock::{self, WallClock};
 use crate::container::Process;
 use crate::devices::Uevents;
+use crate::host_files::HostFiles;
+use crate::network::Interfaces;
 use crate::output::Output;
 use crate::power::say;
 use crate::root::Root;
@@ -31,7 +33,8 @@ use crate::stall::StallWatch;
 use crate::stdin::Stdin;
 use crate::trouble::Trouble;
 use berth_model::guest::{
-    ExitCause, ExitStatus, GuestToHost, LINGER_SECONDS, PROTOCOL_MAX, PROTOCOL_MIN, Standing,
+    ExitCause, ExitStatus, GuestNics, GuestToHost, LINGER_SECONDS, PROTOCOL_MAX, PROTOCOL_MIN,
+    Standing,
 };
 use berth_wire::channel::Endpoint;
 use beside::Beside;
@@ -71,7 +74,10 @@ pub struct Agent {
     turn: u32,
     /// Of a running container that is checked.
     checks: Option<Checks>,
-    interface: Option<String>,
+    interfaces: Interfaces,
+    /// What the node said of NICs before the setup, which takes it.
+    nics: Option<Box<GuestNics>>,
+    host_files: Option<HostFiles>,
     /// Of a container with a memory limit.
     stalls: Option<StallWatch>,
     /// What the node wants the container to be, until it is so; and what tells.
@@ -138,7 +144,9 @@ pub fn run(machine: Machine) -> Result<&'static str, Trouble> {
         beside: BTreeMap::new(),
         turn: 0,
         checks: None,
-        interface: None,
+        interfaces: Interfaces::default(),
+        nics: None,
+        host_files: None,
         stalls: None,
         freezing: None,
         paused: false,
@@ -209,6 +217,7 @@ impl Agent {
         moved |= self.check_health();
         moved |= self.end_halt();
         moved |= self.thaw_in_time();
+        moved |= self.interfaces.renew();
         moved |= self.close_when_over()?;
         moved |= self.speak();
         Ok(moved)
@@ -236,7 +245,8 @@ impl Agent {
         let beside = self.beside_deadline();
         let signal = self.unheard.deadline();
         let (halt, freeze) = (self.halted_until, self.frozen.deadline());
-        let deadlines = [self.power_off_by, container, beside, check, signal, halt, freeze];
+        let lease = self.interfaces.deadline();
+        let deadlines = [self.power_off_by, container, beside, check, signal, halt, freeze, lease];
         deadlines.into_iter().flatten().min()
     }
 

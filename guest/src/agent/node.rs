@@ -4,7 +4,7 @@ use super::{Agent, POWER_OFF_PATIENCE, Phase, SECOND, SIGKILL, tolerate};
 use crate::power::say;
 use crate::trouble::{Trouble, While as _};
 use crate::{cgroup, clock};
-use berth_model::guest::{GuestToHost, HostToGuest, Standing};
+use berth_model::guest::{GuestNics, GuestToHost, HostToGuest, Standing};
 use berth_wire::channel::{Full, TO_GUEST_MESSAGE_MAX};
 use berth_wire::codec;
 use std::collections::VecDeque;
@@ -72,7 +72,7 @@ impl Agent {
             }
             HostToGuest::LogCredit { upto } => self.output.raise_credit(upto),
             HostToGuest::SampleStats => {
-                let stats = cgroup::sample(self.interface.as_deref());
+                let stats = cgroup::sample(self.interfaces.device());
                 self.tell(GuestToHost::Stats(Box::new(stats)));
             }
             HostToGuest::Freeze { frozen } => {
@@ -99,6 +99,7 @@ impl Agent {
                 }
             }
             HostToGuest::FreezeVolume { volume, seconds } => self.freeze_volume(volume, seconds),
+            HostToGuest::SetNics(nics) => self.set_nics(nics),
             HostToGuest::PowerOff => {
                 // Who writes to a frozen volume does not even die.
                 self.frozen.hurry();
@@ -107,6 +108,21 @@ impl Agent {
             }
         }
         Ok(())
+    }
+
+    /// Before the setup it only takes note: what cannot be set up then is the setup's trouble.
+    fn set_nics(&mut self, nics: Box<GuestNics>) {
+        match self.phase {
+            Phase::Idle => self.nics = Some(nics),
+            Phase::Starting { .. } | Phase::Running { .. } => {
+                tolerate(self.interfaces.follow(&nics.nics, &mut self.uevents));
+                if let Some(files) = &mut self.host_files {
+                    tolerate(files.follow(&nics));
+                }
+                self.tell(GuestToHost::NicsSet { slots: self.interfaces.slots() });
+            }
+            Phase::Ending { .. } | Phase::Closed { .. } => {}
+        }
     }
 
     /// For so long at most; not at all if that is zero.

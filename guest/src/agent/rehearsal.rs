@@ -7,12 +7,12 @@
 //! Promises: nothing of it is left but warmth; the agent is idle again, and has no container behind it.
 
 use super::{Agent, Phase, tolerate};
+use crate::cgroup;
 use crate::output::Output;
 use crate::power::say;
 use crate::root::UPPER;
 use crate::stdin::Stdin;
 use crate::trouble::{Trouble, While as _};
-use crate::{cgroup, network};
 use berth_model::guest::{GuestSpec, GuestToHost};
 
 /// Where the kernel found the agent.
@@ -38,9 +38,7 @@ impl Agent {
         (self.freezing, self.paused, self.halted_until) = (None, false, None);
         self.group = None;
         tolerate(cgroup::remove());
-        if let Some(interface) = self.interface.take() {
-            tolerate(network::take_down(&interface));
-        }
+        tolerate(self.interfaces.take_down());
         self.tell(GuestToHost::Rehearsed);
     }
 }

@@ -35,7 +35,7 @@ use rustix::fd::OwnedFd;
 use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socketpair};
 use rustix::pipe::{PipeFlags, fcntl_setpipe_size, pipe_with};
-use rustix::process::{Pid, PidfdFlags, pidfd_open};
+use rustix::process::{Pid, PidfdFlags, Signal, kill_process, kill_process_group, pidfd_open};
 use std::fs::File;
 use verdict::Verdict;
 
@@ -271,6 +271,20 @@ impl Process {
         calls::kill(self.pid, signal).during(|| format!("send signal {signal}"))
     }
 
+    /// Kills it, and all that it started and that stayed in its process group.
+    pub fn kill_with_group(&self) -> Result<(), Trouble> {
+        let pid = i32::try_from(self.pid).ok().and_then(Pid::from_raw);
+        let pid = pid.ok_or_else(|| Trouble::new("there is no process to kill"))?;
+        // Itself first: in its first moments it has no group yet.
+        for killed in [kill_process(pid, Signal::KILL), kill_process_group(pid, Signal::KILL)] {
+            match killed {
+                Ok(()) | Err(Errno::SRCH) => {}
+                Err(error) => return Err(error).during(|| "kill a process with its group"),
+            }
+        }
+        Ok(())
+    }
+
     /// As far as is known there is no output now.
     pub fn nothing_to_read(&self) -> bool {
         [&self.stdout, &self.stderr].into_iter().flatten().all(|source| !source.readable)
@@ -284,12 +298,11 @@ impl Process {
 
 #[cfg(test)]
 impl Process {
-    /// One that waits outside of any container, and who it is.
-    pub fn outside(number: u32, poller: &Poller) -> (Process, std::process::Child) {
+    /// Stands for one that runs outside of any container.
+    pub fn outside(child: &std::process::Child, number: u32, poller: &Poller) -> Process {
         let stdio = Stdio::Pipes { stdin: false };
         let (ours, _given) = connect(stdio).unwrap();
-        let child = std::process::Command::new("sleep").arg("1000").spawn().unwrap();
-        (Process::new(child.id(), Some(number), stdio, ours, poller).unwrap(), child)
+        Process::new(child.id(), Some(number), stdio, ours, poller).unwrap()
     }
 }
 

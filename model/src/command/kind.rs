@@ -2,6 +2,7 @@
 
 use super::CommandBody;
 use crate::feature_level::FeatureLevel;
+use crate::report::Fact;
 
 impl CommandBody {
     /// One word for logs and metrics.
@@ -61,6 +62,22 @@ impl CommandBody {
             CommandBody::SetVolumeSchedule { .. } => "set_volume_schedule",
             CommandBody::LabelVolume { .. } => "label_volume",
             CommandBody::ForgetDatastore { .. } => "forget_datastore",
+            CommandBody::CreateNetwork(_) => "create_network",
+            CommandBody::RemoveNetwork { .. } => "remove_network",
+            CommandBody::ConnectContainer { .. } => "connect_container",
+            CommandBody::DisconnectContainer { .. } => "disconnect_container",
+            CommandBody::SetUpCluster { .. } => "set_up_cluster",
+            CommandBody::SetUpContainer { .. } => "set_up_container",
+            CommandBody::SetAvailability { .. } => "set_availability",
+            CommandBody::JudgeHost { .. } => "judge_host",
+            CommandBody::FenceHost { .. } => "fence_host",
+            CommandBody::ConfirmFence { .. } => "confirm_fence",
+            CommandBody::DeclareDead { .. } => "declare_dead",
+            CommandBody::ReleaseBrake { .. } => "release_brake",
+            CommandBody::Migrate { .. } => "migrate",
+            CommandBody::CancelMigration { .. } => "cancel_migration",
+            CommandBody::DrainHost { .. } => "drain_host",
+            CommandBody::ShutDownHost { .. } => "shut_down_host",
         }
     }
 
@@ -91,7 +108,12 @@ impl CommandBody {
             | CommandBody::SetVolumeStore { .. }
             | CommandBody::StartVolumeJob { .. }
             | CommandBody::SetVolumeSchedule { .. }
-            | CommandBody::LabelVolume { .. } => true,
+            | CommandBody::LabelVolume { .. }
+            | CommandBody::CreateNetwork(_)
+            | CommandBody::ConnectContainer { .. }
+            | CommandBody::SetUpCluster { .. }
+            | CommandBody::Migrate { .. }
+            | CommandBody::SetUpContainer { .. } => true,
             CommandBody::Bootstrap(_)
             | CommandBody::FoundCell { .. }
             | CommandBody::HostSeen { .. }
@@ -121,15 +143,29 @@ impl CommandBody {
             | CommandBody::VolumeGone { .. }
             | CommandBody::SetDatastoreMaintenance { .. }
             | CommandBody::TellVolumeJob { .. }
-            | CommandBody::ForgetDatastore { .. } => false,
+            | CommandBody::ForgetDatastore { .. }
+            | CommandBody::RemoveNetwork { .. }
+            | CommandBody::DisconnectContainer { .. }
+            | CommandBody::SetAvailability { .. }
+            | CommandBody::JudgeHost { .. }
+            | CommandBody::FenceHost { .. }
+            | CommandBody::ConfirmFence { .. }
+            | CommandBody::DeclareDead { .. }
+            | CommandBody::CancelMigration { .. }
+            | CommandBody::DrainHost { .. }
+            | CommandBody::ShutDownHost { .. }
+            | CommandBody::ReleaseBrake { .. } => false,
         }
     }
 
     /// The cell's level must be as high for it to be taken. What a release adds names its own here,
     /// before the row for all others. There is no cell yet when one is founded, and so no level.
-    pub const fn level(&self) -> FeatureLevel {
+    pub fn level(&self) -> FeatureLevel {
         if matches!(self, CommandBody::RestartContainer { .. }) {
             return FeatureLevel::RESTARTS;
+        }
+        if matches!(self, CommandBody::SetUpContainer { .. }) {
+            return FeatureLevel::UPDATES_SHOWN;
         }
         if matches!(self, CommandBody::SetUpEndpoint { .. }) {
             return FeatureLevel::COLD_ENDPOINTS;
@@ -149,6 +185,48 @@ impl CommandBody {
                 | CommandBody::ForgetDatastore { .. }
         ) {
             return FeatureLevel::VOLUMES;
+        }
+        if matches!(
+            self,
+            CommandBody::CreateNetwork(_)
+                | CommandBody::RemoveNetwork { .. }
+                | CommandBody::ConnectContainer { .. }
+                | CommandBody::DisconnectContainer { .. }
+                | CommandBody::SetUpCluster { .. }
+        ) {
+            return FeatureLevel::NETWORKS;
+        }
+        if let CommandBody::CreateContainer(new) = self
+            && new.spec.network.attachments().is_some()
+        {
+            return FeatureLevel::NETWORKS;
+        }
+        if let CommandBody::Observe { facts, .. } = self
+            && facts.iter().any(|fact| matches!(fact, Fact::NicLeased { .. }))
+        {
+            return FeatureLevel::NETWORKS;
+        }
+        if matches!(
+            self,
+            CommandBody::SetAvailability { .. }
+                | CommandBody::JudgeHost { .. }
+                | CommandBody::FenceHost { .. }
+                | CommandBody::ConfirmFence { .. }
+                | CommandBody::DeclareDead { .. }
+                | CommandBody::ReleaseBrake { .. }
+                | CommandBody::Migrate { .. }
+                | CommandBody::CancelMigration { .. }
+                | CommandBody::DrainHost { .. }
+                | CommandBody::ShutDownHost { .. }
+        ) {
+            return FeatureLevel::AVAILABILITY;
+        }
+        if let CommandBody::Observe { facts, .. } = self
+            && facts.iter().any(|fact| {
+                matches!(fact, Fact::VmMoved { .. } | Fact::VmStayed { .. } | Fact::VmMoving { .. })
+            })
+        {
+            return FeatureLevel::AVAILABILITY;
         }
         FeatureLevel::FIRST
     }

@@ -1,34 +1,45 @@
 //! What the log carries: one envelope, one body a kind of intent or fact.
+//!
+//! | file | holds |
+//! |---|---|
+//! | `kind` | what is so of every command of a kind |
+//! | `object` | what commands say of an object that they make, change or remove |
+//! | `decision` | what planners decided |
 
+mod decision;
 mod kind;
+mod object;
 
+pub use decision::{Decision, PlaceItem, Planned, Reserve, ReserveItem};
+pub use object::{
+    Bootstrap, ContainerUpdate, NewContainer, NewImage, NewNetwork, NewRule, NewToken, NewVolume,
+    RemovedImage,
+};
+
+use crate::availability::{
+    AvailabilityPolicy, Evidence, FenceNumber, Finding, Proof, ShutdownPolicy,
+};
 use crate::certificate::{Certificate, Holder};
 use crate::cluster::ClusterPolicy;
-use crate::container::{ContainerSpec, StopOrder};
+use crate::container::StopOrder;
 use crate::endpoint::{EndpointDefaults, Quota};
 use crate::event::Subject;
-use crate::explanation::Explanation;
 use crate::feature_level::FeatureLevel;
 use crate::happening::Told;
-use crate::host::{HostFacts, NumaNodes};
+use crate::host::HostFacts;
 use crate::ids::{
-    CellId, ClusterId, ContainerId, DatastoreId, EndpointId, Epoch, GangId, HostId, IdempotencyKey,
-    ImageId, RequestId, ReservationId, RuleId, TokenId, VolumeId,
+    ClusterId, ContainerId, DatastoreId, EndpointId, HostId, IdempotencyKey, ImageId, NetworkId,
+    RequestId, ReservationId, RuleId, TokenId, VolumeId,
 };
-use crate::image::{ImageConfig, ImageLayer};
+use crate::mobility::{Move, Reason};
+use crate::network::Nic;
 use crate::report::Fact;
-use crate::reservation::{Place, PlacementWish, Victim};
-use crate::restart::RestartPolicy;
 use crate::rule::RuleSpec;
-use crate::token::{Digest, Grant};
-use crate::units::{Bytes, MilliCpus, Timestamp};
-use crate::volume::{
-    JobReport, VolumePlace, VolumeSchedule, VolumeSnapshot, VolumeStore, VolumeWork,
-};
+use crate::units::{Bytes, Timestamp};
+use crate::volume::{JobReport, VolumeSchedule, VolumeStore, VolumeWork};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::Arc;
 
 /// One entry of intent or observation. The time is not in it: the leader stamps the batch.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -300,151 +311,78 @@ pub enum CommandBody {
     ForgetDatastore {
         datastore: DatastoreId,
     },
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Bootstrap {
-    pub cell: CellId,
-    pub clusters: Vec<(ClusterId, String, ClusterPolicy)>,
-    pub endpoints: Vec<(EndpointId, String, EndpointDefaults)>,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NewImage {
-    pub id: ImageId,
-    /// Each is taken from the image that held it before.
-    pub references: Vec<String>,
-    pub config: ImageConfig,
-    pub document: String,
-    pub size: Bytes,
-    /// Lowest first.
-    pub layers: Vec<ImageLayer>,
-    pub datastore: DatastoreId,
-}
-
-/// What an endpoint lets go of an image. Its bytes stay on their datastores until nobody needs them.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RemovedImage {
-    pub id: ImageId,
-    /// Taken off, those of them that it has.
-    pub references: Vec<String>,
-    /// The image goes too, unless it has others left.
-    pub whole: bool,
-    /// Also if container VMs were made of it, which keep what they need; else they forbid it.
-    pub force: bool,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NewContainer {
-    pub id: ContainerId,
-    pub name: String,
-    pub spec: ContainerSpec,
-    /// Labels of the object, for `/v1`; Docker's are in the spec too.
-    pub labels: BTreeMap<String, String>,
-    /// Made on what this holds: the same host and datastore, and the room is its own.
-    pub reservation: Option<ReservationId>,
-}
-
-/// What is to be otherwise; `None` leaves it.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ContainerUpdate {
-    pub cpu: Option<MilliCpus>,
-    pub memory: Option<Bytes>,
-    pub memory_reservation: Option<Bytes>,
-    /// See `Shares::cpu`.
-    pub cpu_shares: Option<u16>,
-    /// 0 for no limit.
-    pub pids_limit: Option<u64>,
-    /// See `Confinement::cpus`.
-    pub cpus: Option<String>,
-    pub restart: Option<RestartPolicy>,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NewVolume {
-    pub id: VolumeId,
-    pub name: String,
-    pub store: String,
-    pub place: VolumePlace,
-    pub size: Bytes,
-    pub options: BTreeMap<String, String>,
-    pub labels: BTreeMap<String, String>,
-    pub anonymous: bool,
-    /// Of one whose disk is there already and is adopted.
-    pub epoch: Option<Epoch>,
-    /// What an adopted disk has.
-    pub snapshots: Vec<VolumeSnapshot>,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NewRule {
-    pub id: RuleId,
-    pub name: String,
-    pub spec: RuleSpec,
-    pub labels: BTreeMap<String, String>,
-}
-
-/// What decisions were made on.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Planned {
-    /// Index of the fleet.
-    pub at: u64,
-    /// Names the planner, which also knew of all that it had decided itself. Random.
-    pub by: u64,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NewToken {
-    pub id: TokenId,
-    pub name: String,
-    /// Whose objects it reaches; `SYSTEM` for those of the whole cell.
-    pub endpoint: EndpointId,
-    pub grant: Grant,
-    pub digest: Digest,
-    /// Counted from the leader's stamp; `None` lasts until it is revoked.
-    pub lifetime_ms: Option<u64>,
-}
-
-/// Decisions on placement requests that are to be held.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Reserve {
-    pub planned: Planned,
-    /// Each shape once; `ReserveItem::wish` is a position in it.
-    pub wishes: Vec<Arc<PlacementWish>>,
-    pub items: Vec<ReserveItem>,
-    /// Set: all items are taken, or none.
-    pub gang: Option<GangId>,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ReserveItem {
-    pub id: ReservationId,
-    pub wish: u32,
-    /// Owner; a command of `SYSTEM` may hold for any endpoint, others for their own only.
-    pub endpoint: EndpointId,
-    pub place: Place,
-    /// Counted from the leader's stamp; `None` holds until it is released.
-    pub hold_ms: Option<u64>,
-    /// Reservations that give way, of a lower priority; never container VMs.
-    pub victims: Vec<Victim>,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PlaceItem {
-    pub container: ContainerId,
-    pub decision: Decision,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Decision {
-    /// For a pending one: where its delta disk goes.
-    Datastore(DatastoreId),
-    /// For a waiting one: where it runs, under which epoch.
-    Host { host: HostId, epoch: Epoch },
-    /// The same, bound to NUMA nodes.
-    Bound { host: HostId, epoch: Epoch, numa: NumaNodes },
-    /// For a waiting one: these are to give way on the host; it goes on waiting until they have.
-    Displace { host: HostId, victims: Vec<Victim> },
-    /// For either: nowhere, and why.
-    Nowhere(Explanation),
+    CreateNetwork(Box<NewNetwork>),
+    /// Only one that no container VM needs now.
+    RemoveNetwork {
+        id: NetworkId,
+    },
+    /// What runs gets the NIC at once.
+    ConnectContainer {
+        id: ContainerId,
+        nic: Box<Nic>,
+    },
+    DisconnectContainer {
+        id: ContainerId,
+        network: NetworkId,
+    },
+    /// As `SetPolicy`. `ports_where_it_runs`: see [`crate::Cluster::serves_ports_where_it_runs`].
+    SetUpCluster {
+        cluster: ClusterId,
+        policy: ClusterPolicy,
+        ports_where_it_runs: bool,
+    },
+    /// As `UpdateContainer`. `docker_request`: see [`crate::ContainerSpec::docker_request`].
+    SetUpContainer {
+        id: ContainerId,
+        update: Box<ContainerUpdate>,
+        docker_request: String,
+    },
+    SetAvailability {
+        cluster: ClusterId,
+        policy: Box<AvailabilityPolicy>,
+    },
+    /// What the leader makes of the silence that has this incident.
+    JudgeHost {
+        incident: u64,
+        finding: Finding,
+        evidence: Vec<Evidence>,
+    },
+    /// What the finding allows to be started elsewhere is to end on the incident's host.
+    FenceHost {
+        incident: u64,
+    },
+    /// The runs of this fence have ended, as far as the proof goes.
+    ConfirmFence {
+        incident: u64,
+        fence: FenceNumber,
+        proof: Proof,
+    },
+    /// The incident's host is off: it is fenced, and this is the proof. `Command` or `Operator`.
+    DeclareDead {
+        incident: u64,
+        proof: Proof,
+    },
+    ReleaseBrake {
+        cluster: ClusterId,
+    },
+    /// All or none; each is checked again, against how things stand once all have moved.
+    Migrate {
+        moves: Vec<Move>,
+        reason: Reason,
+    },
+    /// A live one that its nodes have decided already moves all the same.
+    CancelMigration {
+        container: ContainerId,
+    },
+    /// Maintenance, and what runs there is moved off. It ends with the maintenance.
+    DrainHost {
+        host: HostId,
+    },
+    /// The host is about to be switched off; it is in maintenance until it is back. `None` takes the cluster's
+    /// policy.
+    ShutDownHost {
+        host: HostId,
+        reboot: bool,
+        policy: Option<ShutdownPolicy>,
+    },
 }

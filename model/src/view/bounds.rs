@@ -63,6 +63,21 @@ pub const ADDRESS: &str = concat!(
 );
 /// The longest that matches.
 pub const ADDRESS_MAX: u32 = 47;
+/// An IPv4 address. All that matches can be parsed.
+pub const IPV4: &str = concat!(
+    "^(25[0-5]|2[0-4][0-9]|1[0-9]{2}|[1-9][0-9]?)",
+    "(\\.(25[0-5]|2[0-4][0-9]|1[0-9]{2}|[1-9]?[0-9])){3}$",
+);
+pub const IPV4_MAX: u32 = 15;
+/// The same with a prefix from 8 to 30.
+pub const SUBNET: &str = concat!(
+    "^(25[0-5]|2[0-4][0-9]|1[0-9]{2}|[1-9][0-9]?)",
+    "(\\.(25[0-5]|2[0-4][0-9]|1[0-9]{2}|[1-9]?[0-9])){3}",
+    "/([89]|[12][0-9]|30)$",
+);
+pub const SUBNET_MAX: u32 = 18;
+/// More are asked by no resolver.
+pub const DNS_MAX: u32 = 3;
 /// An NFS export: its server's IPv4 address, its path and its options.
 pub const EXPORT: &str = concat!(
     "^nfs://(25[0-5]|2[0-4][0-9]|1[0-9]{2}|[1-9][0-9]?)",
@@ -77,6 +92,12 @@ pub const BACKUP: &str = "^[A-Za-z0-9][A-Za-z0-9_.-]*/[A-Za-z0-9][A-Za-z0-9_.-]*
 pub const BACKUP_MAX: u32 = 2 * NAME_MAX + 1;
 /// 366 days.
 pub const EVERY_MINUTES_MAX: u32 = 366 * 24 * 60;
+/// What is counted from 1, in a path.
+pub const NUMBER: &str = "^[1-9][0-9]{0,17}$";
+/// Bytes a second of one migration: 1 MiB to 1 TiB.
+pub const BANDWIDTH_MIN: u64 = 1 << 20;
+pub const BANDWIDTH_MAX: u64 = 1 << 40;
+pub const ISOLATION_ADDRESSES_MAX: u32 = 8;
 /// Numbers of replicas.
 pub const REPLICA_MAX: u64 = 1_000_000;
 pub const HOST_ID: &str = "^host-[0-9a-f]{32}$";
@@ -181,6 +202,23 @@ pub fn any_names(_: &mut SchemaGenerator) -> Schema {
 
 pub fn networks(_: &mut SchemaGenerator) -> Schema {
     names(0, NETWORKS_MAX)
+}
+
+/// Addresses of name servers.
+pub fn dns(_: &mut SchemaGenerator) -> Schema {
+    json_schema!({
+        "type": "array",
+        "maxItems": DNS_MAX,
+        "items": {"type": "string", "pattern": IPV4, "maxLength": IPV4_MAX},
+    })
+}
+
+pub fn isolation_addresses(_: &mut SchemaGenerator) -> Schema {
+    json_schema!({
+        "type": "array",
+        "maxItems": ISOLATION_ADDRESSES_MAX,
+        "items": {"type": "string", "pattern": ADDRESS, "maxLength": ADDRESS_MAX},
+    })
 }
 
 fn words_of(pattern: &str) -> Schema {

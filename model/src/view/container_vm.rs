@@ -1,7 +1,10 @@
 //! Container VMs: how they are asked for, and where each stands.
 
-use super::{DemandRequest, DemandView, ExplanationView, MetaView, PlaceView, VictimView, bounds};
-use crate::container::NetworkMode;
+use super::{
+    DemandRequest, DemandView, ExplanationView, LossView, MetaView, MigrationView, PlaceView,
+    VictimView, bounds,
+};
+use crate::availability::Promise;
 use crate::revision::OpaqueRevision;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -35,6 +38,21 @@ pub struct ContainerVmView {
     /// It is being ended for one of a higher priority.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub displaced: bool,
+    /// On the networks of its endpoint, also while it does not run.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub addresses: Vec<String>,
+    /// Where hosts serve it while it runs or is to run: `0.0.0.0:8080->80/tcp`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub ports: Vec<String>,
+    /// How it is started elsewhere when its host is lost; absent if it is not.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub promise: Option<Promise>,
+    /// As long as the incident is kept.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_loss: Option<LossView>,
+    /// While it is on its way to another host.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub migration: Option<MigrationView>,
     pub demand: DemandView,
 }
 
@@ -151,17 +169,30 @@ pub struct ContainerVmRequest {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 44, max = 44), regex(pattern = "^reservation-[0-9a-f]{32}$"))]
     pub reservation: Option<String>,
+    /// Outbound connections if absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub network: Option<NetworkMode>,
+    pub network: Option<NetworkKind>,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub auto_remove: bool,
-    /// What rules select by.
+    /// What rules select by; those below `berth.ha` say what becomes of it when its host is lost.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[schemars(schema_with = "bounds::labels")]
     pub labels: BTreeMap<String, String>,
     /// Start it once it is created.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub start: bool,
+}
+
+/// What a container VM has of networks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "kebab-case")]
+pub enum NetworkKind {
+    /// No network device.
+    None,
+    /// Outbound connections only.
+    Egress,
+    /// On networks of its endpoint. Only the Docker API makes one.
+    Attached,
 }
 
 /// The body of `POST /v1/container-vms/{container}/stop`.

@@ -21,8 +21,18 @@ pub struct DatastoreView {
     /// Nothing new is placed on it.
     #[serde(default)]
     pub maintenance: bool,
-    /// What an operator should see to: hosts that cannot use it or find it slow, little space, or more
-    /// promised than may be.
+    /// Whether locks on its files `hold` across hosts or are `broken`; absent until two hosts have tried.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub locks: Option<String>,
+    /// The longest that it has kept the locks of a lost host; absent until one was lost.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lock_retention_seconds: Option<u32>,
+    /// How long after the loss of a host its disks can be opened elsewhere: the lease, or the retention of
+    /// locks as far as it is known, whichever is longer. Absent unless several hosts reach it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub recovery_seconds: Option<u32>,
+    /// What an operator should see to: hosts that cannot use it or find it slow, locks that do not hold, little
+    /// space, or more promised than may be.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub alarm: Option<String>,
 }

@@ -19,9 +19,11 @@ pub struct EventView {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
     /// What happened: `created`, `changed`, `removed`, `state`, `refused`, `displaced`, `expired`,
-    /// `connected`, `silent`, `maintenance-began`, `maintenance-ended`.
+    /// `connected`, `silent`, `maintenance-began`, `maintenance-ended`, `host-found`, `host-fenced`,
+    /// `lost`, `delta-replaced`, `brake-engaged`, `brake-released`, `migration-began`, `migrated`,
+    /// `migration-failed`, `drain-began`.
     pub what: String,
-    /// With `state`: the phase that a container VM came into.
+    /// With `state`: the phase that a container VM came into. With `host-found`: the host's condition.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub phase: Option<String>,
 }

@@ -1,6 +1,6 @@
 //! Machines, as the fleet knows them.
 
-use super::MetaView;
+use super::{EvidenceView, MetaView};
 use crate::host::Accelerator;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -16,6 +16,23 @@ pub struct HostView {
     /// `connected` or `silent`.
     pub state: String,
     pub state_since_ms: u64,
+    /// Of a host that is connected: `connected`, `maintenance` or `datastore-lost`. Of one that is silent:
+    /// `suspect`, `agent-down`, `partitioned`, `isolated`, `dead` or `unheard`.
+    #[serde(default)]
+    pub condition: String,
+    /// Absent for a maintenance without a drain.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub condition_since_ms: Option<u64>,
+    /// What others read in its leases, while it has an incident.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub evidence: Vec<EvidenceView>,
+    /// Number of the incident of its silence, or of its loss of a datastore.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub incident: Option<u64>,
+    /// `strong` where a watchdog resets it if its keeper fails and it finds no locks broken, else `weak`;
+    /// absent where its node knows no fences.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub fences: Option<String>,
     pub maintenance: bool,
     pub capacity: ResourcesView,
     /// By what is placed here.

@@ -8,10 +8,12 @@
 //!
 //! Does not: hold the rules of the API; those stand in `berth-api`.
 
+mod availability;
 pub mod bounds;
 mod capacity;
 mod cell;
 mod cluster;
+mod container_network;
 mod container_vm;
 mod datastore;
 mod demand;
@@ -20,6 +22,8 @@ mod event;
 mod explanation;
 mod host;
 mod image;
+mod incident;
+mod migration;
 mod network;
 mod placement;
 mod policy;
@@ -32,10 +36,14 @@ mod volume;
 mod volume_job;
 mod what_if;
 
+pub use availability::{AvailabilityPatch, AvailabilityPolicyView, AvailabilityView};
 pub use capacity::{AfterLossView, CapacityRequest, CapacityView, ClusterCapacityView};
 pub use cell::{CellView, ReadinessView, ReplicaView, RollCallView};
 pub use cluster::{ClusterRequest, ClusterView};
-pub use container_vm::{ContainerVmRequest, ContainerVmView, StateView, StopRequest, TrialView};
+pub use container_network::{ContainerNetworkRequest, ContainerNetworkView};
+pub use container_vm::{
+    ContainerVmRequest, ContainerVmView, NetworkKind, StateView, StopRequest, TrialView,
+};
 pub use datastore::{DatastoreChange, DatastoreView};
 pub use demand::{DemandRequest, DemandView, DiskRequest};
 pub use endpoint::{
@@ -46,12 +54,19 @@ pub use event::{EventPageView, EventView, RevisionView};
 pub use explanation::{ExplanationView, HostRefusalView};
 pub use host::{DomainView, HostPatch, HostView, NumaNodeView, ResourcesView};
 pub use image::ImageView;
+pub use incident::{
+    CasualtyView, EvidenceView, IncidentView, LeftRunView, LossView, MilestoneView,
+};
+pub use migration::{
+    AdviceView, HostDrainView, ImbalanceView, LeavingState, LeavingView, MigrationRequest,
+    MigrationView, MigrationsView, ProposalView, ProposedMoveView, ShutdownRequest,
+};
 pub use network::NetworkView;
 pub use placement::{
     DecisionView, DiskPlaceView, ExtendRequest, PlaceView, PlacementItem, PlacementRequest,
     PlacementsView, ReservationView, VictimView,
 };
-pub use policy::{AdmissionView, ClusterPolicyView, PolicyRequest, PolicyView};
+pub use policy::{AdmissionView, ClusterPolicyView, PolicyRequest, PolicyView, PortHosts};
 pub use problem::ProblemView;
 pub use replicas::{MemberRole, MemberView, ReplicaRequest, ReplicasView};
 pub use revocation::{CertifiedRole, RevocationRequest, RevocationView, RevocationsView};

@@ -1,7 +1,7 @@
 //! What a cluster's operator decides: strategy, overcommit, reserves, admission, preemption.
 
 use super::{MetaView, bounds};
-use crate::cluster::{ClusterPolicy, Strategy};
+use crate::cluster::{Cluster, Strategy};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -30,11 +30,23 @@ pub struct PolicyView {
     /// Whether a request may displace what has a lower priority.
     pub preemption: bool,
     pub cpu_model: String,
+    #[serde(default)]
+    pub published_ports: PortHosts,
+}
+
+/// Which hosts serve the published ports of the cluster's container VMs.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "kebab-case")]
+pub enum PortHosts {
+    #[default]
+    EveryHost,
+    WhereItRuns,
 }
 
 impl PolicyView {
-    /// The view of a policy; the admission's hosts are named by `admission`.
-    pub fn of(policy: &ClusterPolicy, admission: AdmissionView) -> Self {
+    /// The view of a cluster's policy; the admission's hosts are named by `admission`.
+    pub fn of(cluster: &Cluster, admission: AdmissionView) -> Self {
+        let policy = &cluster.policy;
         Self {
             strategy: policy.strategy,
             cpu_overcommit_permille: policy.cpu_overcommit.0,
@@ -46,6 +58,11 @@ impl PolicyView {
             admission,
             preemption: policy.preemption,
             cpu_model: policy.cpu_model.clone(),
+            published_ports: if cluster.serves_ports_where_it_runs() {
+                PortHosts::WhereItRuns
+            } else {
+                PortHosts::EveryHost
+            },
         }
     }
 }
@@ -82,6 +99,9 @@ pub struct PolicyRequest {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 64), regex(pattern = r"^[A-Za-z0-9][A-Za-z0-9_.-]*$"))]
     pub cpu_model: Option<String>,
+    /// Which hosts serve published ports.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub published_ports: Option<PortHosts>,
 }
 
 /// Which capacity a cluster keeps so that it can restart what a lost host ran.

@@ -4,8 +4,8 @@ use super::{CONTAINER, VOLUME, check, process};
 use berth_model::errand::Errand;
 use berth_model::exec::{FromExec, ToExec};
 use berth_model::guest::{
-    ExitCause, ExitStatus, GuestNetwork, GuestSpec, GuestToHost, HostToGuest, Standing,
-    StartFailure, TmpfsMount,
+    ExitCause, ExitStatus, GuestLease, GuestNetwork, GuestNic, GuestNics, GuestSpec, GuestToHost,
+    HostToGuest, Standing, StartFailure, TmpfsMount,
 };
 use berth_model::health::{CheckResult, HealthCheck};
 use berth_model::stream::OutputStream;
@@ -66,6 +66,26 @@ fn guest() -> GuestSpec {
     }
 }
 
+fn nics() -> GuestNics {
+    let nic = GuestNic {
+        slot: 2,
+        mac: [1; 6],
+        address: Ipv4Addr::new(10, 0, 0, 2),
+        prefix: 24,
+        mtu: 1400,
+        gateway: Some(Ipv4Addr::new(10, 0, 0, 1)),
+        address6: Some(("fd00:1::a00:2".parse().expect("an address"), 64)),
+        gateway6: Some("fd00:1::a00:1".parse().expect("an address")),
+        lease: Some(GuestLease { server: Ipv4Addr::new(10, 0, 0, 1), seconds: 9 }),
+    };
+    GuestNics {
+        nics: vec![nic],
+        dns: vec![Ipv4Addr::new(10, 0, 0, 3).into()],
+        dns_search: vec!["s".to_owned()],
+        dns_options: vec!["o".to_owned()],
+    }
+}
+
 #[test]
 fn what_a_guest_hears() {
     let messages = [
@@ -86,6 +106,7 @@ fn what_a_guest_hears() {
         HostToGuest::Halt { seconds: 6 },
         HostToGuest::GrowVolume { volume: VOLUME, size: Bytes(7) },
         HostToGuest::FreezeVolume { volume: VOLUME, seconds: 9 },
+        HostToGuest::SetNics(Box::new(nics())),
     ];
     check(
         &messages,
@@ -107,6 +128,7 @@ fn what_a_guest_hears() {
             Halt 0e06
             GrowVolume 0f107070707070707070707070707070707007
             FreezeVolume 10107070707070707070707070707070707009
+            SetNics 1101020101010101010a00000218fb7805010a00000101fd00000100000000000000000a0000024001fd00000100000000000000000a000001010a0000010901000a00000301017301016f
         "#]],
     );
 }
@@ -141,6 +163,7 @@ fn what_a_guest_says() {
         GuestToHost::Health(Box::new(health)),
         GuestToHost::Rehearsed,
         GuestToHost::VolumeFrozen { volume: VOLUME, frozen: true },
+        GuestToHost::NicsSet { slots: vec![0, 2] },
     ];
     check(
         &messages,
@@ -157,6 +180,7 @@ fn what_a_guest_says() {
         Health 09020401010206016f
         Rehearsed 0a
         VolumeFrozen 0b107070707070707070707070707070707001
+        NicsSet 0c020002
     "#]],
     );
 }

@@ -5,6 +5,8 @@
 //! one that was released need another version of the protocol.
 
 mod guests;
+mod handover;
+mod networks;
 mod parts;
 mod sessions;
 mod streams;

@@ -1,6 +1,6 @@
 //! Small enums that stand in the messages.
 
-use super::check;
+use super::{check, networks};
 use berth_model::confinement::UlimitResource;
 use berth_model::container::NetworkMode;
 use berth_model::errand::{ChangeKind, Errand};
@@ -31,10 +31,11 @@ fn of_processes() {
     "#]],
     );
     check(
-        &[OutputFrom::Start, OutputFrom::Now],
+        &[OutputFrom::Start, OutputFrom::Now, OutputFrom::Offset(3)],
         &expect![[r#"
         Start 00
         Now 01
+        Offset 0203
     "#]],
     );
     check(
@@ -119,10 +120,15 @@ fn of_container_vms() {
     "#]],
     );
     check(
-        &[NetworkMode::None, NetworkMode::Egress],
+        &[
+            NetworkMode::None,
+            NetworkMode::Egress,
+            NetworkMode::Attached(Box::new(networks::attachments())),
+        ],
         &expect![[r#"
         None 00
         Egress 01
+        Attached 02012030303030303030303030303030303030303030303030303030303030303030300a00000201010101010101020101610101620020c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c00101203030303030303030303030303030303030303030303030303030303030303030016e0a000000180a0000010a000000190101720a00000901fb780501010161016210e0e0e0e0e0e0e0e0e0e0e0e0e0e0e0e003040500070201fd0000010000000000000000000000004001036c616e0101000a000035010201030101350000000036383701036c616e
     "#]],
     );
     check(

@@ -1,9 +1,15 @@
 //! Between a node and the leader.
 
-use super::{CONTAINER, DATASTORE, check, order};
+use super::{CONTAINER, DATASTORE, check, networks, order};
+use berth_model::HostId;
+use berth_model::availability::FenceNumber;
+use berth_model::availability::witness::{
+    Fence, FencedRun, LeaseSeen, MachineKind, Sighting, Standing, Watch, Watched,
+};
 use berth_model::certificate::{Holder, Revocation};
 use berth_model::container::{Exit, StopOrder};
 use berth_model::host::{Accelerator, DatastoreFacts, HostFacts, NumaNode, Supply};
+use berth_model::migration::{Copies, MigrationCost, MigrationNumber, MigrationOrder, Progress};
 use berth_model::session::{FromNode, FromScheduler, Schedulers};
 use berth_model::{
     AssignmentUpdate, Bytes, CellId, Epoch, ExecId, Fact, FoundVm, Generation, Health, Incarnation,
@@ -11,6 +17,10 @@ use berth_model::{
 };
 use expect_test::expect;
 use std::sync::Arc;
+
+const HOST: HostId = HostId::from_bytes([0x40; 16]);
+const FENCE: FenceNumber = FenceNumber { incarnation: Incarnation(1), count: 2 };
+const MIGRATION: MigrationNumber = MigrationNumber { incarnation: Incarnation(1), count: 3 };
 
 fn facts() -> HostFacts {
     let capacity = Resources { cpu: MilliCpus(1), memory: Bytes(2) };
@@ -55,17 +65,27 @@ fn what_a_node_says() {
         FromNode::Report(Report { last: 2, facts: vec![Fact::RollAnswered] }),
         FromNode::Obeyed { generation: Generation(3) },
         FromNode::WholeWanted { reason: "r".to_owned() },
+        FromNode::Sightings(vec![Sighting {
+            host: HOST,
+            datastore: DATASTORE,
+            lease: LeaseSeen::Renewed(Standing::Isolated),
+            fence: Some(FENCE),
+            obeyed: true,
+        }]),
+        FromNode::Usage(vec![(CONTAINER, Resources { cpu: MilliCpus(4), memory: Bytes(5) })]),
     ];
     check(
         &messages,
         &expect![[r#"
-        Register 000268310764656661756c74010201050110d0d0d0d0d0d0d0d0d0d0d0d0d0d0d0d00573746f7265030403737364000468313a3104626f6f740136013701380101610162090a010b010201047261636b02723101036e657401036770750c010107
-        Heartbeat 0101
-        Facts 020268310764656661756c74010201050110d0d0d0d0d0d0d0d0d0d0d0d0d0d0d0d00573746f7265030403737364000468313a3104626f6f740136013701380101610162090a010b010201047261636b02723101036e657401036770750c01
-        Report 03020105
-        Obeyed 0403
-        WholeWanted 050172
-    "#]],
+            Register 000268310764656661756c74010201050110d0d0d0d0d0d0d0d0d0d0d0d0d0d0d0d00573746f7265030403737364000468313a3104626f6f740136013701380101610162090a010b010201047261636b02723101036e657401036770750c010107
+            Heartbeat 0101
+            Facts 020268310764656661756c74010201050110d0d0d0d0d0d0d0d0d0d0d0d0d0d0d0d00573746f7265030403737364000468313a3104626f6f740136013701380101610162090a010b010201047261636b02723101036e657401036770750c01
+            Report 03020105
+            Obeyed 0403
+            WholeWanted 050172
+            Sightings 0601104040404040404040404040404040404010d0d0d0d0d0d0d0d0d0d0d0d0d0d0d0d0020201010201
+            Usage 070120c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c00405
+        "#]],
     );
 }
 
@@ -90,6 +110,13 @@ fn what_a_scheduler_says() {
         addresses: [(1, "192.0.2.1:7131".parse().expect("an address"))].into(),
         revoked: Arc::new([(Holder::new("client", "alice"), revocation)].into()),
     };
+    let runs = vec![FencedRun { container: CONTAINER, epoch: Epoch(3), grace_seconds: 4 }];
+    let fence = Some(Fence { number: FENCE, runs });
+    let watched = vec![Watched { host: HOST, datastore: DATASTORE, fence }];
+    let (cpu_model, network) = ("m".to_owned(), berth_model::container::NetworkMode::Egress);
+    let kind = MachineKind { vcpus: 2, memory: berth_model::Bytes(3), cpu_model, network };
+    let landmarks = vec!["h2:1".to_owned()];
+    let watch = Watch { lease_seconds: 10, landmarks, watched, expected: vec![kind] };
     let messages = [
         FromScheduler::Welcome { cell, incarnation, silent_after_ms: 2 },
         FromScheduler::Redirect { leader: Some(3) },
@@ -98,18 +125,22 @@ fn what_a_scheduler_says() {
         FromScheduler::Heard { sequence: 4 },
         FromScheduler::ReportKept { last: 5 },
         FromScheduler::Schedulers(schedulers),
+        FromScheduler::Directory(Box::new(networks::update())),
+        FromScheduler::Watch(Box::new(watch)),
     ];
     check(
         &messages,
         &expect![[r#"
-        Welcome 0010cececececececececececececececece0102
-        Redirect 010103
-        Refused 020172
-        Assignment 030201010120c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c00310d0d0d0d0d0d0d0d0d0d0d0d0d0d0d0d0020120c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c00404040404040404040404040404040404040404040404040404040404040404
-        Heard 0404
-        ReportKept 0505
-        Schedulers 0610cececececececececececececececece0107010100c0000201fbdb1b0106636c69656e7405616c6963650506
-    "#]],
+            Welcome 0010cececececececececececececececece0102
+            Redirect 010103
+            Refused 020172
+            Assignment 030201010120c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c00310d0d0d0d0d0d0d0d0d0d0d0d0d0d0d0d0020120c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c00404040404040404040404040404040404040404040404040404040404040404
+            Heard 0404
+            ReportKept 0505
+            Schedulers 0610cececececececececececececececece0107010100c0000201fbdb1b0106636c69656e7405616c6963650506
+            Directory 07010120303030303030303030303030303030303030303030303030303030303030303001203030303030303030303030303030303030303030303030303030303030303030016e0a000000180a0000010a000000190101720a00000901fb780501010161016210e0e0e0e0e0e0e0e0e0e0e0e0e0e0e0e003040500070201fd0000010000000000000000000000004001036c616e0101000a000035012030303030303030303030303030303030303030303030303030303030303030300a0000020120c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0010101010101010377656200c0000201fbdb1b04040404040404040404040404040404040404040404040404040404040404040100fb901f00000000012030303030303030303030303030303030303030303030303030303030303030300a000000180a0000010a0000025001010101010100c0000201fbdb1b0404040404040404040404040404040404040404040404040404040404040404000110404040404040404040404040404040400100c0000201fbdb1b0404040404040404040404040404040404040404040404040404040404040404011040404040404040404040404040404040010100c00002010100c0000201fbef1b
+            Watch 080a010468323a3101104040404040404040404040404040404010d0d0d0d0d0d0d0d0d0d0d0d0d0d0d0d00101020120c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c00304010203016d01
+        "#]],
     );
 }
 
@@ -117,20 +148,38 @@ fn what_a_scheduler_says() {
 fn what_a_node_should_do() {
     let run = || Box::new(order());
     let stop = StopOrder { signal: 15, grace_seconds: Some(10) };
+    let migration = Box::new(MigrationOrder {
+        number: MIGRATION,
+        from: HOST,
+        to: HostId::from_bytes([0x41; 16]),
+        address: "h2:1".to_owned(),
+        bandwidth: Some(Bytes(4)),
+        seconds: 5,
+        cancelled: true,
+        copies: Copies {
+            delta: Some(DATASTORE),
+            volumes: vec![(berth_model::VolumeId::from_bytes([7; 16]), DATASTORE)],
+            image: None,
+        },
+    });
     let wants = [
         Want::Run(run()),
         Want::Stop { run: run(), order: stop },
         Want::Discard,
         Want::Pause(run()),
+        Want::Send { run: run(), order: migration.clone() },
+        Want::Receive { run: run(), order: migration },
     ];
     check(
         &wants,
         &expect![[r#"
-        Run 00037765622010101010101010101010101010101010101010101010101010101010101010100762757379626f7800010273680000000168000001000f00fbf4010700000000000000000000000000000001010000000000090000020001027b7d10d0d0d0d0d0d0d0d0d0d0d0d0d0d0d0d004686f7374010110e0e0e0e0e0e0e0e0e0e0e0e0e0e0e0e001
-        Stop 01037765622010101010101010101010101010101010101010101010101010101010101010100762757379626f7800010273680000000168000001000f00fbf4010700000000000000000000000000000001010000000000090000020001027b7d10d0d0d0d0d0d0d0d0d0d0d0d0d0d0d0d004686f7374010110e0e0e0e0e0e0e0e0e0e0e0e0e0e0e0e0010f010a
-        Discard 02
-        Pause 03037765622010101010101010101010101010101010101010101010101010101010101010100762757379626f7800010273680000000168000001000f00fbf4010700000000000000000000000000000001010000000000090000020001027b7d10d0d0d0d0d0d0d0d0d0d0d0d0d0d0d0d004686f7374010110e0e0e0e0e0e0e0e0e0e0e0e0e0e0e0e001
-    "#]],
+            Run 00037765622010101010101010101010101010101010101010101010101010101010101010100762757379626f7800010273680000000168000001000f00fbf4010700000000000000000000000000000001010000000000090000020001027b7d10d0d0d0d0d0d0d0d0d0d0d0d0d0d0d0d004686f7374010110e0e0e0e0e0e0e0e0e0e0e0e0e0e0e0e001
+            Stop 01037765622010101010101010101010101010101010101010101010101010101010101010100762757379626f7800010273680000000168000001000f00fbf4010700000000000000000000000000000001010000000000090000020001027b7d10d0d0d0d0d0d0d0d0d0d0d0d0d0d0d0d004686f7374010110e0e0e0e0e0e0e0e0e0e0e0e0e0e0e0e0010f010a
+            Discard 02
+            Pause 03037765622010101010101010101010101010101010101010101010101010101010101010100762757379626f7800010273680000000168000001000f00fbf4010700000000000000000000000000000001010000000000090000020001027b7d10d0d0d0d0d0d0d0d0d0d0d0d0d0d0d0d004686f7374010110e0e0e0e0e0e0e0e0e0e0e0e0e0e0e0e001
+            Send 04037765622010101010101010101010101010101010101010101010101010101010101010100762757379626f7800010273680000000168000001000f00fbf4010700000000000000000000000000000001010000000000090000020001027b7d10d0d0d0d0d0d0d0d0d0d0d0d0d0d0d0d004686f7374010110e0e0e0e0e0e0e0e0e0e0e0e0e0e0e0e0010103104040404040404040404040404040404010414141414141414141414141414141410468323a31010405010110d0d0d0d0d0d0d0d0d0d0d0d0d0d0d0d001100707070707070707070707070707070710d0d0d0d0d0d0d0d0d0d0d0d0d0d0d0d000
+            Receive 05037765622010101010101010101010101010101010101010101010101010101010101010100762757379626f7800010273680000000168000001000f00fbf4010700000000000000000000000000000001010000000000090000020001027b7d10d0d0d0d0d0d0d0d0d0d0d0d0d0d0d0d004686f7374010110e0e0e0e0e0e0e0e0e0e0e0e0e0e0e0e0010103104040404040404040404040404040404010414141414141414141414141414141410468323a31010405010110d0d0d0d0d0d0d0d0d0d0d0d0d0d0d0d001100707070707070707070707070707070710d0d0d0d0d0d0d0d0d0d0d0d0d0d0d0d000
+        "#]],
     );
 }
 
@@ -154,18 +203,39 @@ fn what_a_node_observed() {
         Fact::RollAnswered,
         Fact::VmChecked { container, epoch, health: Health::Healthy },
         Fact::ExecEnded { container, exec: ExecId::from_bytes([0xec; 32]), code: 5 },
+        Fact::NicLeased {
+            container,
+            epoch,
+            network: networks::NETWORK,
+            address: networks::ADDRESS,
+        },
+        Fact::VmMoved {
+            container,
+            number: MIGRATION,
+            cost: MigrationCost { total_ms: 4, downtime_ms: 5, sent: Bytes(6) },
+        },
+        Fact::VmStayed { container, number: MIGRATION, reason: "r".to_owned() },
+        Fact::VmMoving {
+            container,
+            number: MIGRATION,
+            progress: Progress { left: Bytes(4), total: Bytes(5) },
+        },
     ];
     check(
         &facts,
         &expect![[r#"
-        VmStarted 0020c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c00104
-        VmExited 0120c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0010601016502
-        VmStartFailed 0220c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0010601016502
-        Discarded 0320c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0
-        VmFound 0420c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c00110d0d0d0d0d0d0d0d0d0d0d0d0d0d0d0d00104037765622010101010101010101010101010101010101010101010101010101010101010100762757379626f7800010273680000000168000001000f00fbf4010700000000000000000000000000000001010000000000090000020001027b7d10d0d0d0d0d0d0d0d0d0d0d0d0d0d0d0d004686f7374010110e0e0e0e0e0e0e0e0e0e0e0e0e0e0e0e001
-        RollAnswered 05
-        VmChecked 0620c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c00101
-        ExecEnded 0720c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c020ecececececececececececececececececececececececececececececececec0a
-    "#]],
+            VmStarted 0020c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c00104
+            VmExited 0120c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0010601016502
+            VmStartFailed 0220c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0010601016502
+            Discarded 0320c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0
+            VmFound 0420c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c00110d0d0d0d0d0d0d0d0d0d0d0d0d0d0d0d00104037765622010101010101010101010101010101010101010101010101010101010101010100762757379626f7800010273680000000168000001000f00fbf4010700000000000000000000000000000001010000000000090000020001027b7d10d0d0d0d0d0d0d0d0d0d0d0d0d0d0d0d004686f7374010110e0e0e0e0e0e0e0e0e0e0e0e0e0e0e0e001
+            RollAnswered 05
+            VmChecked 0620c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c00101
+            ExecEnded 0720c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c020ecececececececececececececececececececececececececececececececec0a
+            NicLeased 0820c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0012030303030303030303030303030303030303030303030303030303030303030300a000002
+            VmMoved 0920c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c00103040506
+            VmStayed 0a20c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c001030172
+            VmMoving 0b20c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c001030405
+        "#]],
     );
 }

@@ -1,6 +1,8 @@
 //! Between a node and the replica that serves a client.
 
-use super::{CONTAINER, DATASTORE, ENDPOINT, IMAGE, VOLUME, check, order, process, volumes};
+use super::{
+    CONTAINER, DATASTORE, ENDPOINT, IMAGE, VOLUME, check, networks, order, process, volumes,
+};
 use berth_model::errand::Errand;
 use berth_model::guest::StartFailure;
 use berth_model::image::{ImageConfig, ImageLayer};
@@ -32,7 +34,7 @@ fn credentials() -> Credentials {
     Credentials { username, password, identity_token, registry_token }
 }
 
-fn spec() -> ExecSpec {
+pub(super) fn spec() -> ExecSpec {
     ExecSpec {
         process: process(),
         privileged: true,
@@ -126,6 +128,15 @@ fn what_is_asked_for() {
         StreamRequest::Volumes { datastore, folder: "f".to_owned(), ask: VolumeAsk::Find },
         StreamRequest::Backups { store: "s".to_owned(), endpoint },
         StreamRequest::NfsServer([10, 0, 0, 5].into()),
+        StreamRequest::AwaitNics { container, epoch, networks: [networks::NETWORK].into() },
+        StreamRequest::HandOver {
+            container,
+            number: berth_model::migration::MigrationNumber {
+                incarnation: berth_model::Incarnation(1),
+                count: 2,
+            },
+        },
+        StreamRequest::LogsFrom { container, datastore, epoch, offset: 2, until: None },
     ];
     check(
         &requests,
@@ -154,6 +165,9 @@ fn what_is_asked_for() {
             Volumes 1510d0d0d0d0d0d0d0d0d0d0d0d0d0d0d0d0016602
             Backups 16017310e0e0e0e0e0e0e0e0e0e0e0e0e0e0e0e0
             NfsServer 170a000005
+            AwaitNics 1820c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c00101203030303030303030303030303030303030303030303030303030303030303030
+            HandOver 1920c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c00102
+            LogsFrom 1a20c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c010d0d0d0d0d0d0d0d0d0d0d0d0d0d0d0d0010200
         "#]],
     );
 }
@@ -186,6 +200,7 @@ fn what_is_asked_of_an_exec() {
         ExecRequest::Start { attach: true, size: Some((24, 80)) },
         ExecRequest::Inspect,
         ExecRequest::Resize { rows: 24, columns: 80 },
+        ExecRequest::Follow { attach: true, leg: 2 },
     ];
     check(
         &asked,
@@ -194,6 +209,7 @@ fn what_is_asked_of_an_exec() {
         Start 0101011850
         Inspect 02
         Resize 031850
+        Follow 040102
     "#]],
     );
     let standings = [
@@ -288,6 +304,8 @@ fn what_a_node_answers() {
         FromNode::End,
         FromNode::Failed("f".to_owned()),
         FromNode::Found(vec![found]),
+        FromNode::Moved { to: berth_model::HostId::from_bytes([1; 16]), offset: 2 },
+        FromNode::Untaken(Box::new(ToNode::Eof)),
     ];
     check(
         &messages,
@@ -311,6 +329,8 @@ fn what_a_node_answers() {
         End 10
         Failed 110166
         Found 1201016e01640101
+        Moved 13100101010101010101010101010101010102
+        Untaken 1402
     "#]],
     );
 }

@@ -33,27 +33,11 @@ pub enum Look {
 
 /// Looks off the actors' threads; `run_directory` is that of the host.
 pub async fn look(reached: &Reached, run_directory: &Path, wanted: Wanted) -> Look {
-    let Wanted { container, epoch, datastore, order } = wanted;
-    let Some(own) = reached.get(&datastore) else {
-        return Look::Impossible(format!("this host does not reach {datastore}"));
-    };
-    let Some(image) = reached.get(&order.image_datastore) else {
-        return Look::Impossible(format!("this host does not reach {}", order.image_datastore));
-    };
-    let volumes = match volumes::disks(reached, &order.spec) {
-        Ok(volumes) => volumes,
+    let (epoch, name) = (wanted.epoch, reached.get(&wanted.datastore).map(|own| own.name.clone()));
+    let settings = match settings_of(reached, run_directory, wanted) {
+        Ok(settings) => Box::new(settings),
         Err(reason) => return Look::Impossible(reason),
     };
-    let settings = Box::new(VmSettings {
-        container,
-        epoch,
-        directory: own.container(container),
-        visits: None,
-        base: image.base(order.spec.image),
-        run_directory: run_directory.join(format!("{container}/{}", epoch.0)),
-        order,
-        volumes,
-    });
     let directory = settings.directory.clone();
     match tokio::task::spawn_blocking(move || traces(&directory, epoch)).await {
         Ok(Ok(true)) => Look::Traces(settings),
@@ -61,9 +45,31 @@ pub async fn look(reached: &Reached, run_directory: &Path, wanted: Wanted) -> Lo
             Look::Impossible("it ran, but nothing is left of that run".to_owned())
         }
         Ok(Ok(false)) => Look::Fresh(settings),
-        Ok(Err(error)) => Look::Impossible(format!("datastore `{}` failed: {error}", own.name)),
+        Ok(Err(error)) => {
+            Look::Impossible(format!("datastore `{}` failed: {error}", name.unwrap_or_default()))
+        }
         Err(panic) => Look::Impossible(panic.to_string()),
     }
+}
+
+/// Where all of it lies on this host, or why it cannot run here.
+pub fn settings_of(
+    reached: &Reached,
+    run_directory: &Path,
+    wanted: Wanted,
+) -> Result<VmSettings, String> {
+    let Wanted { container, epoch, datastore, order } = wanted;
+    let reach = |id| reached.get(&id).ok_or_else(|| format!("this host does not reach {id}"));
+    Ok(VmSettings {
+        container,
+        epoch,
+        directory: reach(datastore)?.container(container),
+        visits: None,
+        base: reach(order.image_datastore)?.base(order.spec.image),
+        run_directory: run_directory.join(format!("{container}/{}", epoch.0)),
+        volumes: volumes::disks(reached, &order.spec)?,
+        order,
+    })
 }
 
 /// Its end, or output, which begins before its process does.

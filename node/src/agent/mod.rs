@@ -7,32 +7,50 @@
 //!  streams ─ Locate ─► where a run's output lies, and its handle
 //! ```
 //!
+//! | file | holds |
+//! |---|---|
+//! | `look` | whether a run that is to be started ever was |
+//! | `reports` | facts on their way to the session |
+//! | `roll` | what a restored cell is told |
+//! | `migrations` | runs that come and go |
+//! | `discard` | deletes what a container VM left |
+//! | `locate`, `runs` | answers to those who look for one run, or after all |
+//! | `visit` | machines for looking into what does not run |
+//!
 //! Promises: it does what `assignment_diff` says and nothing else; no fact is lost between a VM and
 //! the session; after a restart it adopts whatever runs before it obeys anyone. Does not: decide,
 //! or wait for a disk: what blocks runs elsewhere and comes back as a message.
 
 mod discard;
+mod locate;
 mod look;
+mod migrations;
+mod reports;
 mod roll;
+mod runs;
 mod visit;
 
 pub use discard::sweep;
+pub use locate::{Locate, Located};
+pub use reports::Introduce;
+pub use runs::ListRuns;
 pub use visit::{NoVisit, Visit, Visitor};
 
+use crate::assignment_diff::migrations::Known;
 use crate::assignment_diff::{Ending, Local, Step, diff};
-use crate::clock;
 use crate::datastore::ReachedReader;
 use crate::hypervisor::Hypervisor;
 use crate::mailbox::{Mailbox, Posted};
-use crate::output::Readers;
+use crate::networks::Networks;
 use crate::session::{Orders, Report};
+use crate::vm::migration::Passages;
 use crate::vm::{self, Phase, VmFacts, VmHandle, VmSettings};
 use crate::volumes;
-use actix::{Actor, Addr, AsyncContext as _, Context, Handler, Message, StreamHandler};
+use actix::{Actor, Addr, AsyncContext as _, Context, Handler};
 use berth_metrics::node::NodeMetrics;
 use berth_metrics::vm::VmMetrics;
 use berth_model::assignment::{Assignment, Want};
-use berth_model::{ContainerId, DatastoreId, Epoch, Exit, Fact};
+use berth_model::{ContainerId, DatastoreId, Epoch, Fact};
 use look::{Look, Wanted};
 use std::collections::{BTreeMap, VecDeque};
 use std::path::PathBuf;
@@ -45,44 +63,15 @@ const MAILBOX: usize = 1024;
 const FACTS: usize = 1024;
 /// What failed is tried again, and what was not taken is sent again, at each beat.
 const BEAT: Duration = Duration::from_secs(1);
-/// Ended runs that are remembered for streams after the assignment has forgotten them.
-const REMEMBERED_MAX: usize = 4096;
-/// Docker's code for a container that could not be started.
-const NOT_STARTED: i32 = 128;
 
 pub struct Surroundings {
     pub run_directory: PathBuf,
     pub datastores: ReachedReader,
     pub hypervisor: Arc<dyn Hypervisor>,
+    pub networks: Networks,
+    pub passages: Passages,
     pub vm_metrics: VmMetrics,
     pub metrics: NodeMetrics,
-}
-
-/// Whom facts go to; until then they wait.
-#[derive(Message)]
-#[rtype(result = "()")]
-pub struct Introduce(pub Mailbox<Report>);
-
-/// Where is this container VM?
-#[derive(Message)]
-#[rtype(result = "Option<Located>")]
-pub struct Locate(pub ContainerId);
-
-/// Its latest run on this host.
-#[derive(Clone)]
-pub struct Located {
-    pub epoch: Epoch,
-    /// Of the container VM on its datastore.
-    pub directory: PathBuf,
-    /// Gone once the run is over.
-    pub run: Option<VmHandle>,
-}
-
-impl Located {
-    /// Of the run's output.
-    pub fn readers(&self) -> Readers {
-        self.run.as_ref().map_or_else(Readers::of_ended_run, |run| run.readers().clone())
-    }
 }
 
 pub struct Agent {
@@ -95,6 +84,11 @@ pub struct Agent {
     runs: BTreeMap<ContainerId, VmHandle>,
     /// How each ended run ended, as it was told.
     ends: BTreeMap<ContainerId, Fact>,
+    migrations: BTreeMap<ContainerId, Known>,
+    /// Of those that are settled, as it was told.
+    outcomes: BTreeMap<ContainerId, Fact>,
+    /// Runs that are other hosts', for as long as their places are remembered.
+    departed: BTreeMap<ContainerId, VmHandle>,
     places: BTreeMap<ContainerId, (Epoch, PathBuf)>,
     forgotten: VecDeque<ContainerId>,
     /// Machines in which errands are done while their container VM does not run.
@@ -131,6 +125,9 @@ impl Agent {
                 local: BTreeMap::new(),
                 runs: BTreeMap::new(),
                 ends: BTreeMap::new(),
+                migrations: BTreeMap::new(),
+                outcomes: BTreeMap::new(),
+                departed: BTreeMap::new(),
                 places: BTreeMap::new(),
                 forgotten: VecDeque::new(),
                 visits: BTreeMap::new(),
@@ -152,7 +149,8 @@ impl Agent {
         let (container, epoch) = (settings.container, settings.epoch);
         tracing::info!(container = container.short(), epoch = epoch.0, "run is adopted");
         let (hypervisor, facts) = (self.around.hypervisor.clone(), self.facts.clone());
-        let handle = vm::adopt(settings, hypervisor, facts, self.around.vm_metrics.clone());
+        let (networks, metrics) = (self.around.networks.clone(), self.around.vm_metrics.clone());
+        let handle = vm::adopt(settings, hypervisor, networks, facts, metrics);
         if let Some(older) = self.runs.remove(&container) {
             older.kill();
             let_go(older);
@@ -165,12 +163,16 @@ impl Agent {
         let directory = handle.settings().directory.clone();
         self.places.insert(container, (epoch, directory));
         self.runs.insert(container, handle);
+        self.departed.remove(&container);
         self.changes.send_modify(|count| *count += 1);
     }
 
     /// Until nothing is left to do now. What is found out elsewhere comes back and settles again.
     fn settle(&mut self, context: &mut Context<Self>) {
         loop {
+            if self.settle_migrations(context) {
+                continue;
+            }
             let steps = diff(&self.local, self.assignment.as_deref());
             if steps.is_empty() {
                 break;
@@ -206,6 +208,7 @@ impl Agent {
             Step::Kill { container } => self.say(container, Ending::Killed),
             Step::Discard { container, datastore } => {
                 self.local.insert(container, Local::Discarding);
+                self.departed.remove(&container);
                 self.discard(container, datastore, context);
             }
             Step::ReportExit { container, epoch } => {
@@ -220,21 +223,32 @@ impl Agent {
         }
     }
 
-    /// It may have been given other limits or larger volumes since it was started, or while it was looked
-    /// for.
+    /// It may have been given other limits, other networks or larger volumes since it was started, or while it
+    /// was looked for.
     fn limit(&self, container: &ContainerId, handle: &VmHandle) {
         let assignment = self.assignment.as_ref();
         let Some(order) = assignment.and_then(|all| all.vms.get(container)) else { return };
+        if order.epoch != handle.settings().epoch {
+            return;
+        }
+        handle.migrate(self.migration(order));
+        if !matches!(order.want, Want::Receive { .. } | Want::Discard) {
+            handle.is_ours(true);
+        }
         match &order.want {
-            Want::Run(run) | Want::Pause(run) if order.epoch == handle.settings().epoch => {
+            Want::Run(run) | Want::Pause(run) | Want::Receive { run, .. } => {
                 handle.limit(run.spec.limits());
                 handle.weigh(run.spec.demand.shares);
+                if let Some(attachments) = run.spec.network.attachments() {
+                    handle.attach(attachments);
+                }
                 // Of a datastore that is out of reach the next assignment tells again.
                 if let Ok(disks) = volumes::disks(&self.around.datastores.borrow(), &run.spec) {
                     handle.grow(disks);
                 }
             }
-            Want::Run(_) | Want::Pause(_) | Want::Stop { .. } | Want::Discard => {}
+            // No disk grows under a machine that is sent.
+            Want::Send { .. } | Want::Stop { .. } | Want::Discard => {}
         }
     }
 
@@ -263,15 +277,15 @@ impl Agent {
             return;
         }
         let (hypervisor, facts) = (self.around.hypervisor.clone(), self.facts.clone());
-        let metrics = self.around.vm_metrics.clone();
+        let (networks, metrics) = (self.around.networks.clone(), self.around.vm_metrics.clone());
         let handle = match look {
             Look::Fresh(_) if ending == Ending::Killed => {
                 // Nobody wants it any more, and it never was.
                 self.local.remove(&container);
                 return self.settle(context);
             }
-            Look::Fresh(settings) => vm::start(*settings, hypervisor, facts, metrics),
-            Look::Traces(settings) => vm::adopt(*settings, hypervisor, facts, metrics),
+            Look::Fresh(settings) => vm::start(*settings, hypervisor, networks, facts, metrics),
+            Look::Traces(settings) => vm::adopt(*settings, hypervisor, networks, facts, metrics),
             Look::Impossible(reason) => return self.failed(container, epoch, reason, context),
         };
         end(&handle, ending);
@@ -280,98 +294,12 @@ impl Agent {
         self.settle(context);
     }
 
-    fn failed(
-        &mut self,
-        container: ContainerId,
-        epoch: Epoch,
-        error: String,
-        context: &mut Context<Self>,
-    ) {
-        tracing::error!(container = container.short(), epoch = epoch.0, error, "run is impossible");
-        let exit = Exit { code: NOT_STARTED, oom_killed: false, error };
-        let finished_at = clock::now();
-        self.observed(Fact::VmStartFailed { container, epoch, exit, finished_at }, context);
-    }
-
-    fn observed(&mut self, fact: Fact, context: &mut Context<Self>) {
-        match &fact {
-            Fact::VmStarted { .. }
-            | Fact::Discarded { .. }
-            | Fact::VmFound(_)
-            | Fact::VmChecked { .. }
-            | Fact::ExecEnded { .. }
-            | Fact::RollAnswered => {}
-            Fact::VmExited { container, epoch, .. }
-            | Fact::VmStartFailed { container, epoch, .. } => {
-                self.ended(*container, *epoch, &fact);
-            }
-        }
-        self.unsent.push(fact);
-        self.settle(context);
-    }
-
-    fn ended(&mut self, container: ContainerId, epoch: Epoch, fact: &Fact) {
-        match self.local.get(&container) {
-            Some(Local::Run { epoch: current, .. }) if *current == epoch => {
-                self.local.insert(container, Local::Ended { epoch, told: true });
-                self.ends.insert(container, fact.clone());
-                if let Some(handle) = self.runs.remove(&container) {
-                    let_go(handle);
-                }
-                self.changes.send_modify(|count| *count += 1);
-            }
-            Some(
-                Local::Run { .. }
-                | Local::Ended { .. }
-                | Local::Discarding
-                | Local::Discarded { .. },
-            )
-            | None => {}
-        }
-    }
-
-    /// Streams may still ask for its output for a while.
-    fn forget(&mut self, container: ContainerId) {
-        self.local.remove(&container);
-        self.ends.remove(&container);
-        if self.places.contains_key(&container) {
-            self.forgotten.push_back(container);
-        }
-        while self.forgotten.len() > REMEMBERED_MAX {
-            if let Some(oldest) = self.forgotten.pop_front()
-                && !self.local.contains_key(&oldest)
-            {
-                self.places.remove(&oldest);
-            }
-        }
-    }
-
-    /// A full mailbox leaves them for the next beat.
-    fn send(&mut self) {
-        let Some(session) = &self.session else {
-            return;
-        };
-        if !self.unsent.is_empty() && session.post(Report(self.unsent.clone())) {
-            self.unsent.clear();
-        }
-    }
-
     fn beat(&mut self, context: &mut Context<Self>) {
         for (container, datastore) in std::mem::take(&mut self.undiscarded) {
             self.discard(container, datastore, context);
         }
         self.answer_roll();
         self.send();
-    }
-
-    /// The next leader may not know what the last one was told.
-    fn tell_anew(&mut self) {
-        for local in self.local.values_mut() {
-            match local {
-                Local::Ended { told, .. } | Local::Discarded { told } => *told = false,
-                Local::Run { .. } | Local::Discarding => {}
-            }
-        }
     }
 }
 
@@ -401,12 +329,6 @@ impl Actor for Agent {
     }
 }
 
-impl StreamHandler<Fact> for Agent {
-    fn handle(&mut self, fact: Fact, context: &mut Self::Context) {
-        self.observed(fact, context);
-    }
-}
-
 impl Handler<Posted<Orders>> for Agent {
     type Result = ();
 
@@ -416,6 +338,9 @@ impl Handler<Posted<Orders>> for Agent {
             Orders::AnswerRoll => {
                 self.assignment = None;
                 self.roll_called = true;
+                // The cell has forgotten what it ordered.
+                self.runs.values().for_each(|run| run.migrate(None));
+                self.runs.values().for_each(|run| run.is_ours(false));
                 self.answer_roll();
                 self.send();
             }
@@ -428,30 +353,6 @@ impl Handler<Posted<Orders>> for Agent {
                 self.settle(context);
             }
         }
-    }
-}
-
-impl Handler<Posted<Introduce>> for Agent {
-    type Result = ();
-
-    fn handle(&mut self, posted: Posted<Introduce>, _: &mut Self::Context) {
-        self.session = Some(posted.take().0);
-        self.send();
-    }
-}
-
-impl Handler<Posted<Locate>> for Agent {
-    type Result = Option<Located>;
-
-    fn handle(&mut self, posted: Posted<Locate>, _: &mut Self::Context) -> Self::Result {
-        let container = posted.take().0;
-        if matches!(self.local.get(&container), Some(Local::Discarding)) {
-            // What is left of it is being moved.
-            return None;
-        }
-        let (epoch, directory) = self.places.get(&container)?.clone();
-        let run = self.runs.get(&container).cloned();
-        Some(Located { epoch, directory, run })
     }
 }
 

@@ -1,11 +1,12 @@
 //! Tells a cell that was restored what runs on this host.
 //!
 //! Promises: every run is told before the answer counts as whole; while one cannot be told, because
-//! it is just being looked for or its datastore is out of reach, the cell goes on waiting. Until it
+//! it is just being looked for or moved or its datastore is out of reach, the cell goes on waiting. Until it
 //! gives an assignment nothing is started or ended.
 
 use super::Agent;
 use crate::assignment_diff::Local;
+use crate::vm::migration::Whereabouts;
 use crate::vm::{Phase, VmHandle};
 use berth_model::{DatastoreId, Fact, FoundVm};
 
@@ -18,7 +19,8 @@ impl Agent {
         let looked_for = self.local.iter().any(|(container, local)| {
             matches!(local, Local::Run { .. }) && !self.runs.contains_key(container)
         });
-        if looked_for {
+        let is_open = self.runs.values().any(|run| run.whereabouts() != Whereabouts::Here);
+        if looked_for || is_open {
             return;
         }
         let found: Option<Vec<Fact>> = self.runs.values().map(|run| self.found(run)).collect();

@@ -23,6 +23,10 @@ fn show(fact: &Fact) -> String {
         Fact::RollAnswered => "answered".to_owned(),
         Fact::VmChecked { health, .. } => health.name().to_owned(),
         Fact::ExecEnded { code, .. } => format!("exec ended {code}"),
+        Fact::NicLeased { address, .. } => format!("leased {address}"),
+        Fact::VmMoving { .. } => "moving".to_owned(),
+        Fact::VmMoved { .. } => "moved".to_owned(),
+        Fact::VmStayed { .. } => "stayed".to_owned(),
     }
 }
 

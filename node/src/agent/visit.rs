@@ -154,9 +154,9 @@ impl Agent {
     /// Ends what an earlier node had opened: those who were in left with that node.
     pub(super) fn end_left_visit(&self, settings: VmSettings) {
         let (facts, mut unheard) = tokio::sync::mpsc::channel(16);
-        let (hypervisor, metrics) =
-            (self.around.hypervisor.clone(), self.around.vm_metrics.clone());
-        let open = Open::new(vm::adopt(settings, hypervisor, facts, metrics));
+        let (hypervisor, networks) = (self.around.hypervisor.clone(), self.around.networks.clone());
+        let metrics = self.around.vm_metrics.clone();
+        let open = Open::new(vm::adopt(settings, hypervisor, networks, facts, metrics));
         actix_rt::spawn(async move {
             let hear = async { while unheard.recv().await.is_some() {} };
             tokio::select! {
@@ -199,9 +199,9 @@ impl Agent {
             order: bare(order),
         };
         let (facts, mut unheard) = tokio::sync::mpsc::channel(16);
-        let (hypervisor, metrics) =
-            (self.around.hypervisor.clone(), self.around.vm_metrics.clone());
-        let machine = vm::start(settings, hypervisor, facts, metrics);
+        let (hypervisor, networks) = (self.around.hypervisor.clone(), self.around.networks.clone());
+        let metrics = self.around.vm_metrics.clone();
+        let machine = vm::start(settings, hypervisor, networks, facts, metrics);
         let open = Open::new(machine);
         let visitor = open.enter().ok_or_else(|| open.closing())?;
         let opened = open.inside.clone();
@@ -288,7 +288,7 @@ impl Handler<Posted<Visit>> for Agent {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::hypervisor::qemu::clones::Kind;
+    use crate::hypervisor::qemu::clones::{Kind, Uplink};
     use crate::stage::{Machine, Stage, container};
     use berth_model::container::NetworkMode;
     use berth_model::{Fact, MilliCpus};
@@ -345,7 +345,7 @@ mod tests {
     async fn a_visit_takes_little_of_a_usual_machine_and_no_other_network() {
         let machine = Machine::new();
         let order = machine.node().await.order("true");
-        let network = order.spec.network;
+        let network = order.spec.network.clone();
         let spec = bare(order).spec;
         assert_eq!(spec.demand.memory_class(), memory_class(EndpointDefaults::default().memory));
         assert_eq!(spec.limits().memory, Some(MEMORY));
@@ -366,7 +366,7 @@ mod tests {
         let visit = Visit { container: container(1), datastore: order.image_datastore, order };
         let Ok(visitor) = node.visits().ask(visit).await.unwrap() else { panic!("it is shut") };
         let memory = memory_class(EndpointDefaults::default().memory);
-        let usual = Kind { vcpus: 1, memory, cpu_model, network: true };
+        let usual = Kind { vcpus: 1, memory, cpu_model, network: Uplink::User };
         assert_eq!(Kind::of(&visitor.machine.settings().plan()), Ok(usual));
     }
 

@@ -253,6 +253,7 @@ impl Host {
                 }
                 Want::Stop { .. } => assert!(here.is_none() && reported, "{id:?} still runs"),
                 Want::Discard => assert!(here.is_none() && self.world.gone.contains(id)),
+                Want::Send { .. } | Want::Receive { .. } => {}
             }
         }
         for id in self.world.alive.keys() {

@@ -5,13 +5,15 @@
 //! <datastore>/images/<config digest>/<format>/…    <datastore>/containers/<id>/…
 //! <datastore>/layers/<digest>/…    what images are made of
 //! <datastore>/volumes/<folder>/<id>/…    see `crate::volumes`
-//! <datastore>/leases/<host>    <datastore>/spool, trash    what is being made or deleted
+//! <datastore>/leases/<host>, <host>.fences/…    see `crate::keeper`, and `locks`
+//! <datastore>/spool, trash    what is being made or deleted
 //! ```
 //!
 //! Promises: a datastore's marker is made whole or not at all, once, whoever comes first; a
 //! directory that is missing, read-only or another datastore than before is said so by name and
 //! tried again. Does not: mount anything.
 
+pub mod locks;
 mod marker;
 mod registrar;
 
@@ -66,6 +68,11 @@ pub enum DatastoreError {
         path.display()
     )]
     Missing { name: String, path: PathBuf },
+    #[error(
+        "datastore `{name}`: {} has no marker; mount it, or start the node if it is new",
+        path.display()
+    )]
+    Unmarked { name: String, path: PathBuf },
     #[error("datastore `{name}`: {} is not a directory", path.display())]
     NotADirectory { name: String, path: PathBuf },
     #[error(
@@ -113,7 +120,9 @@ impl DatastoreError {
     /// As the fleet is told of it.
     fn trouble(&self) -> DatastoreTrouble {
         match self {
-            DatastoreError::Missing { .. } => DatastoreTrouble::Gone,
+            DatastoreError::Missing { .. } | DatastoreError::Unmarked { .. } => {
+                DatastoreTrouble::Gone
+            }
             DatastoreError::ReadOnly { .. } => DatastoreTrouble::ReadOnly,
             DatastoreError::NotADirectory { .. }
             | DatastoreError::Full { .. }
@@ -154,6 +163,18 @@ impl Datastore {
             made.map_err(|source| trouble(options, "make directories in", source))?;
         }
         Ok(datastore)
+    }
+
+    /// The datastore that the directory is now; nothing is written.
+    pub fn find(options: &DatastoreOptions) -> Result<Datastore, DatastoreError> {
+        let DatastoreOptions { name, path, class, labels } = options.clone();
+        match read_marker(options)? {
+            Some(marker) if marker.name == name => {
+                Ok(Datastore { id: marker.id, name, path, class, labels })
+            }
+            Some(marker) => Err(DatastoreError::OtherName { name, path, found: marker.name }),
+            None => Err(DatastoreError::Unmarked { name, path }),
+        }
     }
 
     /// Writes to it for a moment, and measures its space.

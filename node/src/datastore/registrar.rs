@@ -2,8 +2,8 @@
 //!
 //! Promises: a datastore whose server is gone may hold up whoever touches it, but not a survey: each is looked
 //! at by a thread of its own. One that is slow again and again is said to be so, for the fleet puts nothing new
-//! there; what lies there is served as before. One that has not answered for long is gone, to whatever is still
-//! to start.
+//! there; what lies there is served as before. One that has not answered for long, or for some seconds while
+//! the keeper has lost its lease there, is gone to whatever is still to start.
 
 use super::{Datastore, DatastoreError, DatastoreOptions};
 use crate::options::Settings;
@@ -68,11 +68,16 @@ impl Registrar {
 
     /// Blocks for a moment; for some seconds where a datastore begins to hang, and not again.
     pub fn survey(&mut self) -> Survey {
+        self.survey_with(|_| false)
+    }
+
+    /// `has_lapsed` says by the name of a datastore whether the keeper has lost its lease there.
+    pub fn survey_with(&mut self, has_lapsed: impl Fn(&str) -> bool) -> Survey {
         let mut survey = Survey { facts: BTreeMap::new(), looks: Vec::new() };
         let mut reached = Reached::new();
         for watched in &mut self.datastores {
             let took = watched.look(&reached);
-            let trouble = watched.trouble(took);
+            let trouble = watched.trouble(took, has_lapsed(&watched.options.name));
             let mut space = None;
             if let Some((datastore, facts)) = watched.reached() {
                 reached.insert(datastore.id, datastore.clone());
@@ -131,11 +136,12 @@ impl Watched {
     }
 
     /// `took` is what the last look said.
-    fn trouble(&self, took: Duration) -> Option<DatastoreTrouble> {
+    fn trouble(&self, took: Duration, has_lapsed: bool) -> Option<DatastoreTrouble> {
+        let patience = if has_lapsed { SLOW } else { GONE };
         match &self.refused {
             Some(refused) => Some(refused.trouble),
             None if self.found.is_none() => Some(DatastoreTrouble::Gone),
-            None if self.begun.is_some() && took >= GONE => Some(DatastoreTrouble::Gone),
+            None if self.begun.is_some() && took >= patience => Some(DatastoreTrouble::Gone),
             None => self.pace.slow.then_some(DatastoreTrouble::Slow),
         }
     }
@@ -316,6 +322,15 @@ mod tests {
         drop(hangs);
         assert_eq!([(); 4].map(|()| look()), [slow, slow, slow, None]);
         assert_eq!(reader.borrow().len(), 1);
+    }
+
+    #[test]
+    fn a_datastore_whose_lease_has_lapsed_is_gone_if_it_hangs_as_well() {
+        let directory = tempfile::tempdir().unwrap();
+        let (mut registrar, _reader) = registrar(directory.path());
+        assert_eq!(registrar.survey_with(|_| true).facts.len(), 1);
+        let _hangs = hang(&mut registrar, SLOW);
+        assert_eq!(registrar.survey_with(|_| true).looks[0].trouble, Some(DatastoreTrouble::Gone));
     }
 
     #[test]

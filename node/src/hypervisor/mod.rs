@@ -13,12 +13,14 @@
 //! Does not: decide anything (that is `vm::lifecycle`) or know what the guest's messages mean.
 
 mod disk;
+mod mobility;
 mod plan;
 pub mod qemu;
 pub mod simulated;
 
 pub use disk::{MIRROR, OpenDisk, PIECE, Shown};
-pub use plan::{CONSOLE_FILE, Deadlines, LaunchPlan, VolumeDisk};
+pub use mobility::{Awaiting, CopiedDisk, Mirroring, Mobile};
+pub use plan::{CONSOLE_FILE, Deadlines, LaunchPlan, VolumeDisk, machine_name};
 
 use crate::output::syslog::{NearServer, SyslogOptions};
 use berth_model::VolumeId;
@@ -58,6 +60,13 @@ pub trait Hypervisor: Send + Sync + 'static {
     /// Starts the machine; answers when its hypervisor is there and the guest is about to boot.
     async fn launch(&self, plan: &LaunchPlan) -> Result<Arc<dyn RunningVm>, LaunchError>;
 
+    /// The same for all hosts that can have each other's machines.
+    fn compatibility(&self) -> String;
+
+    /// As [`Hypervisor::launch`], of a machine that goes on where one of another host halts. Its disks are there, and
+    /// are the other's until then.
+    async fn receive(&self, plan: &LaunchPlan, balloon: bool) -> Result<Awaiting, LaunchError>;
+
     /// Finds the machine that an earlier node process launched in this run directory under `name`
     /// ([`LaunchPlan::name`]); `None` if it is gone.
     async fn adopt(
@@ -68,6 +77,9 @@ pub trait Hypervisor: Send + Sync + 'static {
 
     /// Gives the machine of `plan`, if it runs, another weight, which it keeps under the next node.
     async fn weigh(&self, plan: &LaunchPlan, shares: berth_model::Shares);
+
+    /// Machines of this kind may soon be launched: makes ahead what shortens that, in the background.
+    fn expect_kind(&self, kind: &berth_model::availability::witness::MachineKind);
 
     /// Ends what was made ahead and is nobody's; for a node that ends.
     async fn close(&self);
@@ -87,7 +99,7 @@ impl<S: AsyncRead + AsyncWrite + Send + Unpin> GuestStream for S {}
 
 /// One machine that was started.
 #[async_trait::async_trait]
-pub trait RunningVm: Send + Sync {
+pub trait RunningVm: Mobile {
     /// A new connection to the agent's port. Only the newest one is served.
     async fn guest_link(&self) -> io::Result<Box<dyn GuestStream>>;
 
@@ -117,6 +129,9 @@ pub trait RunningVm: Send + Sync {
 
     /// Gives the disk the volume's size if it has less, while the machine runs.
     async fn grow(&self, disk: &VolumeDisk) -> Result<(), MonitorError>;
+
+    /// Word of its cable to the switch, if it has one.
+    fn cable(&self) -> Option<String>;
 
     /// What the hypervisor process itself costs, `None` if there is none.
     fn usage(&self) -> Option<ProcessUsage>;
@@ -181,7 +196,7 @@ pub enum LaunchError {
     ProgramFailed { program: String, last_words: String },
     #[error("the hypervisor did not start: {last_words}")]
     NotStarted { last_words: String },
-    #[error("disk {} is in use by another process; a container VM of an earlier epoch may still run", .0.display())]
+    #[error("disk {} {}; a container VM of an earlier epoch may still run", .0.display(), berth_model::availability::DISK_IS_LOCKED)]
     DiskInUse(PathBuf),
     #[error("the hypervisor started but its monitor did not answer: {0}")]
     Monitor(MonitorError),

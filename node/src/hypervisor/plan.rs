@@ -29,6 +29,7 @@ pub struct LaunchPlan {
     /// The file that output is appended to.
     pub log: PathBuf,
     pub run_directory: PathBuf,
+    /// What kind it is; what the machine is attached to, its guest is told.
     pub network: NetworkMode,
     /// The operating system's numbers of the NUMA nodes that it is bound to, evenly.
     pub numa: Vec<u16>,
@@ -53,10 +54,15 @@ impl VolumeDisk {
     }
 }
 
+/// See [`LaunchPlan::name`].
+pub fn machine_name(container: ContainerId, epoch: Epoch) -> String {
+    format!("berth-{container}-{epoch}")
+}
+
 impl LaunchPlan {
     /// Name of the machine: unique among all machines that ever run on a host.
     pub fn name(&self) -> String {
-        format!("berth-{}-{}", self.container, self.epoch)
+        machine_name(self.container, self.epoch)
     }
 
     /// Hardware address of its network device: locally administered, the same at every start.

@@ -1,72 +1,67 @@
-//! The keeper: a process of its own that renews this host's lease on every datastore and knows
-//! whether the node lives.
+//! The keeper: a process of its own that renews this host's lease on every datastore, halts what it can no longer
+//! vouch for, and ends what is fenced.
 //!
 //! ```text
-//!  each second:  one writer thread a datastore ─ renewed ─►┐
-//!                node's beats on the socket ──────────────►├─ decide ─► log, status for the node
-//!                the keeper's own clock ──────────────────►┘
+//!  writer, a thread a datastore: lease, then fences ─►┐          ┌─► process: freeze, thaw, kill
+//!  survey, a thread: what runs here ─────────────────►├─ decide ─┼─► writers: renewals
+//!  link: what the node says ─────────────────────────►│          ├─► link: status, runs to stop
+//!  the clock, ten times a second ────────────────────►┘          └─► watchdog, a thread
 //! ```
+//! The node's own part is [`attend`], [`admit`] and what `disks` is told.
 //!
-//! Promises: it goes on without the node and without any scheduler; a datastore that hangs holds up
-//! neither the clock nor the other datastores. Does not yet: freeze or kill container VMs, feed a
-//! watchdog, or read other hosts' leases; what it decides is shown and logged.
+//! Promises: it goes on without the node and without any scheduler; no disk holds up its clock, and a datastore
+//! that hangs holds up no other. One that is told to end leaves nothing frozen and disarms its watchdog. Does
+//! not: read other hosts' leases (`crate::witness`); halt anything while it is dead itself, which is what a
+//! watchdog is for.
 
+mod admission;
 pub mod decide;
+mod disks;
+pub mod fences;
 pub mod lease;
 mod link;
+mod options;
+mod process;
+mod service;
+mod survey;
+mod watchdog;
+mod writer;
 
-pub use link::attend;
+pub use admission::{Admission, admit, name_host};
+pub use disks::{guard_from_now_on, mirror_begins, mirror_ends};
+pub use link::{Attendant, attend};
+pub use options::{Options, Timers};
+pub(crate) use process::is_halted;
+pub use service::{FromKeeper, Status, ToKeeper, Word, socket};
 
-use crate::causes::with_causes;
-use crate::control::{self, ControlError, ControlLink};
-use crate::datastore::{Datastore, DatastoreOptions};
-use crate::options::{OptionsError, absolute, word};
-use berth_model::HostId;
-use decide::{Judgement, Known, LeaseState, NodeState, Policy, Renewals, Ticks, Turn};
-use lease::LeaseFile;
-use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use crate::clock::since_boot_ms;
+use crate::control::{self, ControlError};
+use crate::options::OptionsError;
+use crate::session::KeptFile;
+use berth_model::availability::witness::Fence;
+use berth_wire::envelope::Format;
+use decide::{
+    Activity, Decision, Judgement, Keeper, LeaseState, Millis, NodeState, Policy, Renewal, RunId,
+    Step, Turn,
+};
+use std::collections::BTreeSet;
+use std::io;
+use std::path::PathBuf;
+use std::sync::mpsc::SyncSender;
+use std::thread::JoinHandle;
 use std::time::Duration;
-use tokio::net::UnixListener;
+use survey::Surveyed;
 use tokio::sync::{mpsc, watch};
+use watchdog::Watchdog;
 
-const PERIOD: Duration = Duration::from_secs(1);
-const SOCKET: &str = "keeper.sock";
-/// Links from nodes that are served at once; there is one node, and one that is going.
-const LINKS_MAX: usize = 8;
-
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Options {
-    /// The same as the node's.
-    pub host_id: HostId,
-    /// The same as the node's: the socket between the two lies there.
-    pub run_directory: PathBuf,
-    /// The same as the node's.
-    #[serde(default)]
-    pub datastores: Vec<DatastoreOptions>,
-    #[serde(default)]
-    pub timers: Timers,
-}
-
-/// When what is late, in seconds.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, default)]
-pub struct Timers {
-    /// Renewals of a lease are called slow after so long, 2 to 3,600.
-    pub slow_after: u32,
-    /// And the lease gone after so long, more than `slow_after`, up to 3,600.
-    pub gone_after: u32,
-    /// The node is called silent after so long, 2 to 3,600.
-    pub node_silent_after: u32,
-}
-
-impl Default for Timers {
-    fn default() -> Self {
-        Self { slow_after: 3, gone_after: 15, node_silent_after: 5 }
-    }
-}
+const TICK: Duration = Duration::from_millis(100);
+/// Events on their way to the keeper; who has one more waits.
+const EVENTS: usize = 64;
+/// A new keeper vouches for nothing. For so long it waits for its first renewals, rather than freeze all for a
+/// moment; not with a watchdog, which may have been about to reset the host.
+const FIRST_RENEWALS: Millis = 500;
+/// What the node said last, in the run directory.
+const LEASE_SECONDS: KeptFile<u32> = KeptFile::new("lease-seconds", Format(0x4e06));
 
 /// Why the keeper cannot do its work.
 #[derive(Debug, thiserror::Error)]
@@ -76,258 +71,221 @@ pub enum KeeperError {
     #[error(transparent)]
     Control(#[from] ControlError),
     #[error("cannot read the id of this boot")]
-    BootId(#[source] std::io::Error),
+    BootId(#[source] io::Error),
+    #[error("cannot start a thread")]
+    Thread(#[source] io::Error),
+    #[error("cannot open the watchdog {}; another process may have it", path.display())]
+    Watchdog {
+        path: PathBuf,
+        #[source]
+        source: io::Error,
+    },
+    #[error(
+        "watchdog {} cannot be disarmed, so ending the keeper would reset the host; load its \
+         driver with nowayout=0",
+        .0.display()
+    )]
+    NoWayOut(PathBuf),
 }
 
-/// From the node, each second.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum ToKeeper {
-    Beat,
+enum Event {
+    /// No fences if it failed.
+    Renewed {
+        datastore: usize,
+        fences: Option<Vec<Fence>>,
+    },
+    Surveyed(Surveyed),
+    Heard(Word),
 }
 
-/// The answer to each beat.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum FromKeeper {
-    Judged(Judgement),
-}
-
-impl Options {
-    /// Checks everything that can be checked without looking at the machine.
-    pub fn validate(&self) -> Result<(), OptionsError> {
-        absolute("run_directory", &self.run_directory)?;
-        for datastore in &self.datastores {
-            word("datastores.name", &datastore.name)?;
-            absolute("datastores.path", &datastore.path)?;
-        }
-        let timers = &self.timers;
-        let between = |option, value: u32, low, rule| {
-            if (low..=3600).contains(&value) {
-                return Ok(());
-            }
-            Err(OptionsError::Refused { option, value: value.to_string(), rule })
-        };
-        between("timers.slow_after", timers.slow_after, 2, "it is 2 to 3,600")?;
-        let rule = "it is more than slow_after, up to 3,600";
-        between("timers.gone_after", timers.gone_after, timers.slow_after + 1, rule)?;
-        between("timers.node_silent_after", timers.node_silent_after, 2, "it is 2 to 3,600")
-    }
-}
-
-/// Where the keeper of a host listens.
-pub fn socket(run_directory: &Path) -> PathBuf {
-    run_directory.join(SOCKET)
-}
-
-/// Runs until `shutdown` answers.
+/// Runs until `shutdown` answers, and what runs can do without a keeper.
 pub async fn run(options: Options, shutdown: impl Future<Output = ()>) -> Result<(), KeeperError> {
     options.validate()?;
-    let boot = crate::facts::boot_id().map_err(KeeperError::BootId)?;
     let listener = control::bind(&socket(&options.run_directory)).await?;
-    let (beats, mut heard) = mpsc::channel(16);
-    let (publisher, judgements) = watch::channel(Judgement::default());
-    let serving = actix_rt::spawn(serve(listener, beats, judgements));
-    let (renewed, mut renewals) = mpsc::channel(64);
-    let writers: Vec<Writer> = options
-        .datastores
-        .iter()
-        .map(|datastore| Writer::start(datastore.clone(), options.host_id, &boot, renewed.clone()))
-        .collect();
-    let mut keeper = Keeper::new(&options);
-    let mut clock = tokio::time::interval(PERIOD);
+    let (events, mut heard) = mpsc::channel(EVENTS);
+    let mut shell = Shell::start(&options, &events)?;
+    let serving = actix_rt::spawn(service::serve(listener, events, shell.status.subscribe()));
+    let mut clock = tokio::time::interval(TICK);
     clock.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
-    let began = tokio::time::Instant::now();
     tokio::pin!(shutdown);
-    tracing::info!(host = %options.host_id, datastores = writers.len(), "keeper runs");
-    loop {
+    let (host, datastores) = (options.host_id, options.datastores.len());
+    tracing::info!(%host, datastores, watchdog = ?options.watchdog, "keeper runs");
+    while !shell.turn(since_boot_ms()) {
         tokio::select! {
-            () = &mut shutdown => break,
-            _ = clock.tick() => {
-                // Seconds that passed, not beats: a keeper that was held up knows how long.
-                keeper.known.now = began.elapsed().as_secs();
-                for writer in &writers {
-                    writer.renew(keeper.known.now);
-                }
-                keeper.judge(&publisher);
+            () = &mut shutdown, if !shell.leaves => {
+                shell.leaves = true;
+                shell.keeper.leave(since_boot_ms());
             }
-            Some(renewal) = renewals.recv() => keeper.renewed(renewal),
-            Some(()) = heard.recv() => keeper.known.node_heard = began.elapsed().as_secs(),
+            _ = clock.tick() => {}
+            Some(event) = heard.recv() => shell.take(event, since_boot_ms()),
         }
     }
     serving.abort();
-    tracing::info!("keeper ends; its leases run out");
+    // Its socket is free once it has heard of that.
+    let _ = serving.await;
+    if let Some(watchdog) = shell.watchdog {
+        // It says itself what goes wrong.
+        let _ = tokio::task::spawn_blocking(move || watchdog.disarm()).await;
+    }
+    tracing::info!("keeper ends; leases that runs depend on are withdrawn, the others run out");
     Ok(())
 }
 
-struct Keeper {
-    policy: Policy,
-    known: Known,
-    judgement: Judgement,
-    /// Troubles that were logged, by datastore.
-    troubles: BTreeMap<String, String>,
+/// Carries out what [`Keeper`] decides.
+struct Shell {
+    keeper: Keeper,
+    datastores: Vec<String>,
+    writers: Vec<SyncSender<Renewal>>,
+    /// Datastores whose first renewal is waited for, and until when.
+    unheard: BTreeSet<usize>,
+    waits_until: Millis,
+    surveyed: Option<Surveyed>,
+    watchdog: Option<Watchdog>,
+    lease_seconds: watch::Sender<Option<u32>>,
+    status: watch::Sender<Status>,
+    leaves: bool,
 }
 
-/// How a renewal went that began at a tick.
-struct Renewal {
-    datastore: String,
-    began: Ticks,
-    outcome: Result<u64, String>,
-}
-
-impl Keeper {
-    fn new(options: &Options) -> Keeper {
+impl Shell {
+    fn start(options: &Options, events: &mpsc::Sender<Event>) -> Result<Shell, KeeperError> {
+        let boot = crate::facts::boot_id().map_err(KeeperError::BootId)?;
+        let kept = LEASE_SECONDS.load(&options.run_directory).unwrap_or_else(|error| {
+            tracing::warn!(%error, "leases last as configured until the node says otherwise");
+            None
+        });
         let policy = Policy {
-            slow_after: options.timers.slow_after.into(),
-            gone_after: options.timers.gone_after.into(),
-            node_silent_after: options.timers.node_silent_after.into(),
+            lease_ms: millis(kept.unwrap_or(options.timers.gone_after)),
+            slow_after_ms: millis(options.timers.slow_after),
+            node_silent_after_ms: millis(options.timers.node_silent_after),
         };
-        let never = Renewals { renewed: 0, ever: false };
-        let leases = options.datastores.iter().map(|store| (store.name.clone(), never)).collect();
-        let known = Known { now: 0, leases, node_heard: 0 };
-        Keeper { policy, known, judgement: Judgement::default(), troubles: BTreeMap::new() }
+        let writer = |datastore| writer::start(options, datastore, &boot, events.clone());
+        let writers: Vec<_> = options.datastores.iter().map(writer).collect::<Result<_, _>>()?;
+        survey::start(options, events.clone())?;
+        // Last: nothing may fail once it is armed.
+        let watchdog = options.watchdog.as_deref().map(Watchdog::open).transpose()?;
+        let is_strong = watchdog.as_ref().is_some_and(|watchdog| watchdog.is_strong);
+        let now = since_boot_ms();
+        Ok(Shell {
+            keeper: Keeper::new(policy, writers.len(), now),
+            datastores: options.datastores.iter().map(|store| store.name.clone()).collect(),
+            unheard: (0..writers.len()).filter(|_| watchdog.is_none()).collect(),
+            waits_until: now + FIRST_RENEWALS,
+            writers,
+            surveyed: None,
+            watchdog,
+            lease_seconds: LEASE_SECONDS.keep(options.run_directory.clone()),
+            status: watch::Sender::new(Status { is_strong, ..Status::default() }),
+            leaves: false,
+        })
     }
 
-    fn renewed(&mut self, renewal: Renewal) {
-        let name = renewal.datastore;
-        match renewal.outcome {
-            Ok(_) => {
-                self.troubles.remove(&name);
-                let renewals = Renewals { renewed: renewal.began, ever: true };
-                self.known.leases.insert(name, renewals);
+    fn take(&mut self, event: Event, now: Millis) {
+        match event {
+            Event::Renewed { datastore, fences } => {
+                self.unheard.remove(&datastore);
+                self.keeper.renewed(datastore, fences.as_deref(), now);
             }
-            Err(trouble) => {
-                if self.troubles.get(&name) != Some(&trouble) {
-                    tracing::error!(datastore = name, trouble, "lease was not renewed");
-                    self.troubles.insert(name, trouble);
+            Event::Surveyed(surveyed) => self.surveyed = Some(surveyed),
+            Event::Heard(Word { standing, lease_seconds }) => {
+                self.keeper.hear(standing, lease_seconds.map(millis), now);
+                if lease_seconds.is_some() && *self.lease_seconds.borrow() != lease_seconds {
+                    tracing::info!(lease_seconds, "the cell says how long leases last");
+                    self.lease_seconds.send_replace(lease_seconds);
                 }
             }
         }
     }
 
-    fn judge(&mut self, publisher: &watch::Sender<Judgement>) {
-        let judgement = decide::decide(&self.policy, &self.known);
-        for turn in decide::turns(&self.judgement, &judgement) {
-            match turn {
-                Turn::Lease { datastore, state: LeaseState::Starting } => {
-                    tracing::debug!(datastore, "lease is taken up");
-                }
-                Turn::Lease { datastore, state: LeaseState::Kept } => {
-                    tracing::info!(datastore, "lease is kept");
-                }
-                Turn::Lease { datastore, state: LeaseState::Slow } => {
-                    tracing::warn!(datastore, "lease is renewed too slowly");
-                }
-                Turn::Lease { datastore, state: LeaseState::Gone } => {
-                    tracing::error!(datastore, "lease is gone");
-                }
-                Turn::Node(NodeState::Alive) => tracing::info!("node lives"),
-                Turn::Node(NodeState::Silent) => tracing::warn!("node is silent"),
+    /// Answers whether the keeper is to end.
+    fn turn(&mut self, now: Millis) -> bool {
+        let renewals = self.keeper.renewals(now);
+        let waits = now < self.waits_until;
+        let over = match &self.surveyed {
+            Some(surveyed) if !waits || self.unheard.is_empty() => {
+                let decision = self.keeper.decide(&surveyed.survey, now);
+                self.carry_out(surveyed, decision)
+            }
+            Some(_) | None => self.leaves && !waits,
+        };
+        for renewal in renewals {
+            let datastore = renewal.datastore;
+            if self.writers[datastore].try_send(renewal).is_err() {
+                self.keeper.renewed(datastore, None, now);
             }
         }
-        publisher.send_if_modified(|held| {
-            let differs = *held != judgement;
-            held.clone_from(&judgement);
-            differs
+        let leases = self.datastores.iter().cloned().zip(self.keeper.leases(now)).collect();
+        let judgement = Judgement { leases, node: Some(self.keeper.node(now)) };
+        self.status.send_modify(|status| {
+            decide::turns(&status.judgement, &judgement).into_iter().for_each(log);
+            status.judgement = judgement;
         });
-        self.judgement = judgement;
+        over
     }
-}
 
-/// The thread that writes one lease; only it waits for that datastore.
-struct Writer {
-    ticks: std::sync::mpsc::SyncSender<Ticks>,
-}
-
-impl Writer {
-    fn start(
-        options: DatastoreOptions,
-        host: HostId,
-        boot: &str,
-        renewed: mpsc::Sender<Renewal>,
-    ) -> Writer {
-        let (ticks, due) = std::sync::mpsc::sync_channel::<Ticks>(1);
-        let boot = boot.to_owned();
-        std::thread::spawn(move || {
-            let mut file = None;
-            while let Ok(began) = due.recv() {
-                let outcome = renew(&mut file, &options, host, &boot);
-                let datastore = options.name.clone();
-                if renewed.blocking_send(Renewal { datastore, began, outcome }).is_err() {
-                    return;
+    fn carry_out(&self, surveyed: &Surveyed, decision: Decision) -> bool {
+        // Every signal goes out before the first line of the log, which may wait for a disk.
+        let taken: Vec<_> = (decision.steps.iter())
+            .filter_map(|(id, step)| Some((*id, *step, surveyed.processes.get(id)?.take(*step))))
+            .collect();
+        if let Some(watchdog) = &self.watchdog {
+            watchdog.reset_at(decision.reset_at);
+        }
+        self.status.send_modify(|status| {
+            for (RunId { container, epoch }, step, (is_news, outcome)) in taken {
+                match (outcome, step) {
+                    (Err(error), _) if is_news || step == Step::Thaw => {
+                        tracing::error!(%container, %epoch, ?step, %error, "a run does not obey");
+                    }
+                    _ if !is_news => {}
+                    (_, Step::Freeze) => {
+                        status.freezes += 1;
+                        tracing::error!(%container, %epoch, "run is frozen: its lease is ending");
+                    }
+                    (_, Step::Thaw) => tracing::warn!(%container, %epoch, "run is thawed"),
+                    (_, Step::Kill) => {
+                        status.kills += 1;
+                        tracing::error!(%container, %epoch, "run is killed: it is fenced, or nobody \
+                            would thaw it");
+                    }
                 }
             }
+            for fence in &decision.obeyed {
+                status.obeyed += 1;
+                tracing::warn!(%fence, "fence is obeyed");
+            }
+            let runs = surveyed.survey.runs.iter();
+            status.frozen = runs.filter(|run| run.activity == Activity::Frozen).count() as u64;
+            status.stops = decision.stops;
         });
-        Writer { ticks }
-    }
-
-    /// A writer that still waits for its datastore misses this turn.
-    fn renew(&self, now: Ticks) {
-        // Full: it hangs, and `decide` sees the age. Disconnected: the keeper ends.
-        let _ = self.ticks.try_send(now);
+        decision.over
     }
 }
 
-/// After any trouble the file is opened again: the datastore may have been mounted anew.
-fn renew(
-    held: &mut Option<LeaseFile>,
-    options: &DatastoreOptions,
-    host: HostId,
-    boot: &str,
-) -> Result<u64, String> {
-    let mut file = match held.take() {
-        Some(file) => file,
-        None => {
-            let datastore = Datastore::register(options).map_err(|error| with_causes(&error))?;
-            let period = u64::try_from(PERIOD.as_millis()).unwrap_or(u64::MAX);
-            LeaseFile::open(&datastore.lease(host), host, boot, period)
-                .map_err(|error| error.to_string())?
+fn log(turn: Turn) {
+    match turn {
+        Turn::Lease { datastore, state: LeaseState::Starting } => {
+            tracing::debug!(datastore, "lease is taken up");
         }
-    };
-    let counter = file.renew().map_err(|error| error.to_string())?;
-    *held = Some(file);
-    Ok(counter)
-}
-
-async fn serve(
-    listener: UnixListener,
-    beats: mpsc::Sender<()>,
-    judgements: watch::Receiver<Judgement>,
-) {
-    let slots = std::sync::Arc::new(tokio::sync::Semaphore::new(LINKS_MAX));
-    loop {
-        let Ok(slot) = slots.clone().acquire_owned().await else {
-            return;
-        };
-        let stream = match listener.accept().await {
-            Ok((stream, _)) => stream,
-            Err(error) => {
-                tracing::warn!(%error, "keeper cannot take a connection");
-                tokio::time::sleep(PERIOD).await;
-                continue;
-            }
-        };
-        let (beats, judgements) = (beats.clone(), judgements.clone());
-        actix_rt::spawn(async move {
-            let _slot = slot;
-            if let Err(error) = answer(stream, beats, judgements).await {
-                tracing::warn!(error = with_causes(&error), "link of a node broke");
-            }
-        });
+        Turn::Lease { datastore, state: LeaseState::Kept } => {
+            tracing::info!(datastore, "lease is kept");
+        }
+        Turn::Lease { datastore, state: LeaseState::Slow } => {
+            tracing::warn!(datastore, "lease is renewed too slowly");
+        }
+        Turn::Lease { datastore, state: LeaseState::Gone } => {
+            tracing::error!(datastore, "lease is gone");
+        }
+        Turn::Node(NodeState::Alive) => tracing::info!("node lives"),
+        Turn::Node(NodeState::Silent) => tracing::warn!("node is silent"),
     }
 }
 
-async fn answer(
-    stream: tokio::net::UnixStream,
-    beats: mpsc::Sender<()>,
-    judgements: watch::Receiver<Judgement>,
-) -> Result<(), ControlError> {
-    let mut link = ControlLink::open(stream, &control::hello()).await?;
-    while let Some(ToKeeper::Beat) = link.receive().await? {
-        // A full channel holds beats that say the same.
-        let _ = beats.try_send(());
-        let judgement = judgements.borrow().clone();
-        link.send(&FromKeeper::Judged(judgement)).await?;
-    }
-    Ok(())
+fn millis(seconds: u32) -> Millis {
+    Millis::from(seconds) * 1000
+}
+
+fn thread(name: &str, work: impl FnOnce() + Send + 'static) -> Result<JoinHandle<()>, KeeperError> {
+    std::thread::Builder::new().name(name.to_owned()).spawn(work).map_err(KeeperError::Thread)
 }
 
 #[cfg(test)]

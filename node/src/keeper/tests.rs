@@ -1,78 +1,404 @@
-//! The keeper as a whole, against real files and a real socket.
+//! A keeper and a witness as a whole, against real files, a real socket and a real process.
 
 use super::*;
+use crate::agent::ListRuns;
+use crate::control::ControlLink;
+use crate::datastore::{DatastoreOptions, Reached};
+use crate::mailbox::Mailbox;
+use crate::session::Contact;
+use crate::stage::{DEADLINE, Machine, container};
+use crate::vm::{self, VmSettings};
+use berth_metrics::fencing::FencingMetrics;
+use berth_model::availability::witness::{
+    FencedRun, LeaseSeen, Sighting, Standing, Watch, Watched,
+};
+use berth_model::availability::{FenceNumber, Promise};
+use berth_model::{EndpointId, Epoch, Fact, HostId, Incarnation, RunOrder};
 use futures_util::FutureExt as _;
+use std::fs;
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
+use std::sync::Arc;
 use tokio::sync::oneshot;
 
 const HOST: HostId = HostId::from_bytes([4; 16]);
-const DEADLINE: Duration = Duration::from_secs(20);
+const NUMBER: FenceNumber = FenceNumber { incarnation: Incarnation(0), count: 1 };
 
-fn options(directory: &Path) -> Options {
-    let store = directory.join("store");
-    std::fs::create_dir(&store).unwrap();
-    let datastore = |name: &str, path| DatastoreOptions {
-        name: name.into(),
-        path,
-        ..DatastoreOptions::default()
-    };
-    Options {
-        host_id: HOST,
-        run_directory: directory.to_owned(),
-        datastores: vec![datastore("here", store), datastore("away", directory.join("away"))],
-        timers: Timers { slow_after: 2, gone_after: 3, node_silent_after: 2 },
+/// A host that reaches its datastore through a link, which can be cut, and has leases of three seconds.
+struct Host {
+    machine: Machine,
+    options: Options,
+}
+
+struct Running {
+    stop: oneshot::Sender<()>,
+    task: tokio::task::JoinHandle<Result<(), KeeperError>>,
+}
+
+/// Stands for a hypervisor.
+struct Guest(Child);
+
+struct Witness {
+    contact: watch::Sender<Contact>,
+    sightings: watch::Receiver<Vec<Sighting>>,
+}
+
+impl Host {
+    fn new() -> Host {
+        let machine = Machine::new();
+        let run_directory = machine.run_directory();
+        fs::create_dir(&run_directory).unwrap();
+        name_host(&run_directory, HOST).unwrap();
+        let path = machine.directory.path().join("mount");
+        let datastore = DatastoreOptions { name: "local".into(), path, ..Default::default() };
+        let timers = Timers { slow_after: 2, gone_after: 3, node_silent_after: 2 };
+        let datastores = vec![datastore];
+        let options = Options { host_id: HOST, run_directory, watchdog: None, datastores, timers };
+        let host = Host { machine, options };
+        host.mount();
+        host
+    }
+
+    fn path(&self) -> &Path {
+        &self.options.datastores[0].path
+    }
+
+    fn mount(&self) {
+        std::os::unix::fs::symlink(&self.machine.datastore.path, self.path()).unwrap();
+    }
+
+    fn cut(&self) {
+        fs::remove_file(self.path()).unwrap();
+    }
+
+    fn keeper(&self) -> Running {
+        let (stop, stopped) = oneshot::channel();
+        Running { stop, task: actix_rt::spawn(run(self.options.clone(), stopped.map(drop))) }
+    }
+
+    fn lease(&self) -> Option<lease::Lease> {
+        lease::read(&self.machine.datastore.lease(HOST)).unwrap()
+    }
+
+    fn fence(&self, fence: &Fence) {
+        fences::write(&fences::directory(&self.machine.datastore.path, HOST), fence).unwrap();
+    }
+
+    /// Saved, as before a launch.
+    fn settings(&self, number: u8, promise: &str) -> VmSettings {
+        let (container, mut spec) = (container(number), vm::scripted("forever"));
+        spec.labels.insert("berth.ha".to_owned(), promise.to_owned());
+        let settings = VmSettings {
+            container,
+            epoch: Epoch(1),
+            order: RunOrder {
+                name: "name".into(),
+                spec: spec.into(),
+                image_datastore: self.machine.datastore.id,
+                cpu_model: "Nehalem".into(),
+                numa: vec![],
+                endpoint: EndpointId::SYSTEM,
+                ran: false,
+            },
+            directory: self.path().join(format!("containers/{container}")),
+            visits: None,
+            base: self.path().join("base"),
+            run_directory: self.options.run_directory.join(format!("{container}/1")),
+            volumes: vec![],
+        };
+        vm::save_settings(&settings).unwrap();
+        settings
+    }
+
+    fn guest(&self, number: u8, promise: &str) -> Guest {
+        let settings = self.settings(number, promise);
+        let mut command = Command::new("sh");
+        command.args(["-c", "read line", &settings.plan().name()]).stdin(Stdio::piped());
+        let child = command.spawn().unwrap();
+        let text = format!("{}\n{}", crate::facts::boot_id().unwrap(), child.id());
+        fs::write(settings.run_directory.join("hypervisor.pid"), text).unwrap();
+        Guest(child)
+    }
+
+    fn witness(&self) -> Witness {
+        let datastore = self.machine.datastore.clone();
+        let (_, datastores) = watch::channel(Arc::new(Reached::from([(datastore.id, datastore)])));
+        let (contact, seen) = watch::channel(Contact::default());
+        let (told, sightings) = watch::channel(Vec::new());
+        let metrics = FencingMetrics::register(&berth_metrics::Registry::new()).unwrap();
+        let tell = move |sightings| told.send(sightings).is_ok();
+        actix_rt::spawn(crate::witness::run(seen, datastores, metrics, tell));
+        let witness = Witness { contact, sightings };
+        witness.watch(self, None);
+        witness
     }
 }
 
-async fn until(condition: impl AsyncFn() -> bool) {
+impl Running {
+    async fn end(self) {
+        self.stop.send(()).unwrap();
+        tokio::time::timeout(DEADLINE, self.task).await.unwrap().unwrap().unwrap();
+    }
+
+    async fn crash(self) {
+        self.task.abort();
+        self.task.await.unwrap_err();
+    }
+}
+
+impl Guest {
+    fn is_frozen(&self) -> bool {
+        let stat = fs::read_to_string(format!("/proc/{}/stat", self.0.id())).unwrap();
+        stat.rsplit_once(") ").unwrap().1.starts_with('T')
+    }
+
+    fn is_gone(&mut self) -> bool {
+        self.0.try_wait().unwrap().is_some()
+    }
+}
+
+impl Drop for Guest {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+impl Witness {
+    fn watch(&self, host: &Host, fence: Option<Fence>) {
+        let watched = vec![Watched { host: HOST, datastore: host.machine.datastore.id, fence }];
+        let watch = Some(Arc::new(Watch { watched, ..Watch::default() }));
+        self.contact.send_modify(|contact| contact.watch = watch);
+    }
+
+    async fn sees(&mut self, wanted: impl Fn(&Sighting) -> bool) -> Sighting {
+        let seen = self.sightings.wait_for(|sightings| sightings.iter().any(&wanted));
+        tokio::time::timeout(DEADLINE, seen).await.expect("the witness sees it").unwrap()[0]
+    }
+}
+
+fn fence(number: u8, grace_seconds: u32) -> Fence {
+    let run = FencedRun { container: container(number), epoch: Epoch(1), grace_seconds };
+    Fence { number: NUMBER, runs: vec![run] }
+}
+
+pub(super) async fn until(mut condition: impl FnMut() -> bool) {
     let waiting = async {
-        while !condition().await {
-            tokio::task::yield_now().await;
+        let mut clock = tokio::time::interval(Duration::from_millis(10));
+        while !condition() {
+            clock.tick().await;
         }
     };
     tokio::time::timeout(DEADLINE, waiting).await.expect("it comes true in time");
 }
 
 #[actix_rt::test]
-async fn leases_are_renewed_and_the_node_hears_how_they_stand() {
-    let directory = tempfile::tempdir().unwrap();
-    let options = options(directory.path());
-    let lease = options.datastores[0].path.join("leases").join(HOST.to_string());
-    let (stop, stopped) = oneshot::channel::<()>();
-    let running = actix_rt::spawn(run(options, stopped.map(drop)));
-    let counter = || lease::read(&lease).ok().flatten().map_or(0, |lease| lease.counter);
-    until(async || counter() >= 2).await;
-    let metrics = NodeMetrics::register(&berth_metrics::Registry::new()).unwrap();
-    let attending = actix_rt::spawn(attend(directory.path().to_owned(), metrics.clone()));
-    until(async || metrics.keeper_connected.get() == 1).await;
-    let mut link =
-        ControlLink::connect(&socket(directory.path()), &control::hello()).await.unwrap();
-    let wanted = BTreeMap::from([
-        ("away".to_owned(), LeaseState::Gone),
-        ("here".to_owned(), LeaseState::Kept),
-    ]);
-    let judged = async {
-        loop {
-            let FromKeeper::Judged(judgement) = link.ask(&ToKeeper::Beat).await.unwrap();
-            if judgement.leases == wanted {
-                return judgement.node;
-            }
-            tokio::task::yield_now().await;
+async fn a_run_is_frozen_before_its_lease_is_seen_to_end_and_killed_when_the_fence_is_found() {
+    let host = Host::new();
+    let (mut single, mut other) = (host.guest(1, "exactly-one"), host.guest(2, "at-least-one"));
+    let (keeper, mut witness) = (host.keeper(), host.witness());
+    witness.sees(|seen| matches!(seen.lease, LeaseSeen::Renewed(_))).await;
+    until(|| !single.is_frozen()).await;
+
+    host.cut();
+    witness.sees(|seen| seen.lease == LeaseSeen::Ended).await;
+    assert!(single.is_frozen() && !other.is_frozen());
+    witness.watch(&host, Some(fence(1, 600)));
+    let seen = witness.sees(|seen| seen.fence == Some(NUMBER)).await;
+    assert_eq!((seen.lease, seen.obeyed), (LeaseSeen::Ended, false), "what it saw is kept");
+
+    host.mount();
+    witness.sees(|seen| seen.obeyed).await;
+    assert!(single.is_gone() && !other.is_gone());
+    keeper.end().await;
+}
+
+#[actix_rt::test]
+async fn the_next_keeper_thaws_and_one_that_is_told_to_end_leaves_no_lease_to_end() {
+    let host = Host::new();
+    let mut guest = host.guest(1, "exactly-one");
+    host.cut();
+    let keeper = host.keeper();
+    until(|| guest.is_frozen()).await;
+    keeper.crash().await;
+    // A process would have taken its socket along.
+    fs::remove_file(socket(&host.options.run_directory)).unwrap();
+    host.mount();
+    let keeper = host.keeper();
+    until(|| !guest.is_frozen()).await;
+    assert!(host.lease().is_some());
+    keeper.end().await;
+    assert_eq!(host.lease(), None);
+    assert!(!guest.is_gone() && !guest.is_frozen());
+}
+
+#[actix_rt::test]
+async fn a_bare_mount_point_renews_nothing_and_a_keeper_that_ends_kills_what_is_frozen() {
+    let host = Host::new();
+    let mut guest = host.guest(1, "exactly-one");
+    let keeper = host.keeper();
+    until(|| host.lease().is_some()).await;
+    host.cut();
+    fs::create_dir_all(host.path().join("leases")).unwrap();
+    until(|| guest.is_frozen()).await;
+    keeper.end().await;
+    until(|| guest.is_gone()).await;
+}
+
+#[actix_rt::test]
+async fn a_full_datastore_freezes_nothing() {
+    let host = Host::new();
+    let mut guest = host.guest(1, "exactly-one");
+    let filler = Filler::over(&host.machine.datastore.path.join("leases"));
+    let keeper = host.keeper();
+    until(|| socket(&host.options.run_directory).exists()).await;
+    let path = socket(&host.options.run_directory);
+    let mut link = ControlLink::connect(&path, &control::hello()).await.unwrap();
+    let kept = async {
+        let mut clock = tokio::time::interval(Duration::from_millis(10));
+        while !matches!(link.ask(&ToKeeper::Beat).await.unwrap(), FromKeeper::Judged(judgement)
+            if judgement.leases.get("local") == Some(&LeaseState::Kept))
+        {
+            clock.tick().await;
         }
     };
-    let node = tokio::time::timeout(DEADLINE, judged).await.expect("the missing one is gone");
-    assert_eq!(node, Some(NodeState::Alive));
+    tokio::time::timeout(DEADLINE, kept).await.expect("the keeper vouches without a lease");
+    assert_eq!(host.lease(), None);
+    until(|| !guest.is_frozen()).await;
+    fs::remove_file(filler.0.join("filler")).unwrap();
+    until(|| host.lease().is_some()).await;
+    keeper.end().await;
+    assert!(!guest.is_gone());
+}
+
+/// A file system of one page over a directory, and that page taken.
+struct Filler(PathBuf);
+
+impl Filler {
+    fn over(directory: &Path) -> Filler {
+        let flags = rustix::mount::MountFlags::empty();
+        let mounted = rustix::mount::mount("tmpfs", directory, "tmpfs", flags, Some(c"size=4k"));
+        mounted.expect("this test has to be allowed to mount");
+        fs::write(directory.join("filler"), [1; 4096]).unwrap();
+        Filler(directory.to_owned())
+    }
+}
+
+impl Drop for Filler {
+    fn drop(&mut self) {
+        let _ = rustix::mount::unmount(&self.0, rustix::mount::UnmountFlags::DETACH);
+    }
+}
+
+#[actix_rt::test]
+async fn what_the_node_says_stands_in_the_lease_and_its_duration_outlasts_both() {
+    let host = Host::new();
+    let (keeper, stage) = (host.keeper(), host.machine.node().await);
+    let word = Word { standing: Standing::Isolated, lease_seconds: Some(77) };
+    let attending = actix_rt::spawn(attend(Attendant {
+        run_directory: host.options.run_directory.clone(),
+        word: watch::channel(word).1,
+        is_strong: watch::Sender::new(false),
+        late: watch::Sender::default(),
+        agent: Mailbox::<ListRuns>::new(&stage.agent, stage.metrics.mailbox("agent")),
+        metrics: stage.metrics.clone(),
+    }));
+    let says = |standing| {
+        host.lease().is_some_and(|lease| (lease.standing, lease.lease_ms) == (standing, 77_000))
+    };
+    until(|| says(Standing::Isolated) && stage.metrics.keeper_connected.get() == 1).await;
     attending.abort();
-    stop.send(()).unwrap();
-    running.await.unwrap().unwrap();
+    until(|| says(Standing::AgentDown)).await;
+    keeper.end().await;
+    let keeper = host.keeper();
+    until(|| says(Standing::Connected)).await;
+    keeper.end().await;
+}
+
+#[actix_rt::test]
+async fn the_node_stops_a_fenced_run_within_its_grace_and_starts_none() {
+    let mut host = Host::new();
+    host.options.datastores[0].path.clone_from(&host.machine.datastore.path);
+    host.options.timers.gone_after = 600;
+    let (keeper, mut stage) = (host.keeper(), host.machine.node().await);
+    actix_rt::spawn(attend(Attendant {
+        run_directory: host.options.run_directory.clone(),
+        word: watch::channel(Word::default()).1,
+        is_strong: watch::Sender::new(false),
+        late: watch::Sender::default(),
+        agent: Mailbox::<ListRuns>::new(&stage.agent, stage.metrics.mailbox("agent")),
+        metrics: stage.metrics.clone(),
+    }));
+    let want = stage.run("forever");
+    stage.obey(true, &[(container(1), 1, want.clone())]).await;
+    assert!(matches!(stage.fact().await, Fact::VmStarted { .. }));
+    // A fence that is found with the first renewal has no grace.
+    until(|| host.lease().is_some()).await;
+    let first = host.lease().map(|lease| lease.counter);
+    until(|| host.lease().is_some_and(|lease| Some(lease.counter) != first)).await;
+    let runs = [fence(1, 600).runs, fence(2, 600).runs].concat();
+    host.fence(&Fence { number: NUMBER, runs });
+    let fact = stage.fact().await;
+    assert!(matches!(&fact, Fact::VmExited { exit, .. } if exit.code == 143), "{fact:?}");
+
+    keeper.end().await;
+    stage.obey(false, &[(container(2), 1, want)]).await;
+    let fact = stage.fact().await;
+    let is_refused =
+        matches!(&fact, Fact::VmStartFailed { exit, .. } if exit.error.contains("fenced"));
+    assert!(is_refused, "{fact:?}");
+}
+
+#[actix_rt::test]
+async fn a_run_that_was_admitted_is_waited_for_and_a_copy_of_a_fence_refuses_the_next() {
+    let host = Host::new();
+    let settings = host.settings(1, "at-least-one");
+    let mut surveyor = survey::Surveyor::new(&host.options);
+    let mut activity = || surveyor.survey().unwrap().survey.runs[0].activity;
+    let admission = admit(&settings).await.unwrap();
+    assert_eq!(activity(), Activity::Launching);
+    drop(admission);
+    until(|| activity() == Activity::Absent).await;
+    let copies = fences::copies(&host.options.run_directory).join("elsewhere");
+    fences::copy(&copies, &[fence(1, 0)]).unwrap();
+    assert!(admit(&settings).await.unwrap_err().to_string().contains("fenced"));
+    drop(admit(&host.settings(2, "at-least-one")).await.unwrap());
+
+    let third = host.settings(3, "at-least-one");
+    host.fence(&fence(3, 0));
+    assert!(admit(&third).await.is_err(), "no keeper has to have seen it");
+}
+
+#[test]
+fn a_run_depends_on_what_it_has_become_and_where_its_volumes_are_now() {
+    let mut host = Host::new();
+    let mut settings = host.settings(1, "at-least-one");
+    let promise = || survey::Surveyor::new(&host.options).survey().unwrap().survey.runs[0].promise;
+    assert_eq!(promise(), Promise::AtLeastOne);
+    guard_from_now_on(&settings.run_directory).unwrap();
+    assert_eq!(promise(), Promise::ExactlyOne);
+    settings.volumes.push(host.machine.volume(7, 1));
+    vm::save_settings(&settings).unwrap();
+    for path in [host.machine.datastore.path.clone(), "/other".into()] {
+        host.options.datastores.push(DatastoreOptions { path, ..DatastoreOptions::default() });
+    }
+    let mut surveyor = survey::Surveyor::new(&host.options);
+    let mut datastores = || surveyor.survey().unwrap().survey.runs.remove(0).datastores;
+    let (directory, serial) = (&settings.run_directory, settings.volumes[0].volume.id.serial());
+    for (with_copy, after) in [(false, [0, 1]), (true, [0, 2])] {
+        mirror_begins(directory, &serial, Path::new("/other/volumes/disk")).unwrap();
+        assert_eq!(datastores(), [0, 2, 1]);
+        mirror_ends(directory, &serial, with_copy);
+        assert_eq!(datastores(), after);
+    }
 }
 
 #[test]
 fn timers_that_make_no_sense_are_refused() {
-    let directory = tempfile::tempdir().unwrap();
-    let mut options = options(directory.path());
+    let mut options = Host::new().options;
     options.validate().unwrap();
+    options.watchdog = Some("/dev/watchdog".into());
+    assert!(options.validate().unwrap_err().to_string().contains("with a watchdog"));
     options.timers.gone_after = 2;
     assert!(options.validate().unwrap_err().to_string().contains("timers.gone_after"));
 }
-
-use berth_metrics::node::NodeMetrics;

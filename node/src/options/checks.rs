@@ -1,6 +1,8 @@
 //! Rules that options are held to, each refusal with the name of the option. Pure.
 
-use super::{BackupStoreOptions, CloneOptions, HypervisorKind, Options, OptionsError, Settings};
+use super::{
+    BackupStoreOptions, CloneOptions, Closed, HypervisorKind, Options, OptionsError, Settings,
+};
 use berth_model::host::NumaNodes;
 use berth_model::volume::BACKUPS_LABEL;
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,6 +15,7 @@ const DOMAIN_LEVELS_MAX: usize = 8;
 const NAMES_MAX: usize = 64;
 const RESOURCE_COUNT_MAX: u64 = 1_000_000;
 const SPARES_MAX: usize = 1000;
+const CLOSED_MAX: usize = 1000;
 const LABEL_VALUE_MAX: usize = 255;
 
 impl Options {
@@ -55,7 +58,8 @@ impl Options {
             let rule = "each is `unix:///PATH`, `udp://HOST:PORT` or `tcp://HOST:PORT`";
             return refuse("syslog.servers", server, rule);
         }
-        Ok(self.settings(domain))
+        let closed = self.checked_closed()?;
+        Ok(self.settings(domain, closed))
     }
 
     /// The fault domain, taken apart.
@@ -79,6 +83,26 @@ impl Options {
             levels.push((level.to_owned(), name.to_owned()));
         }
         Ok(levels)
+    }
+
+    fn checked_closed(&self) -> Result<Closed, OptionsError> {
+        if self.closed.len() > CLOSED_MAX {
+            let count = self.closed.len().to_string();
+            return refuse("closed", &count, "it has at most 1,000 entries");
+        }
+        let mut closed = Closed::default();
+        for text in &self.closed {
+            if let Ok(address) = text.parse::<IpAddr>() {
+                closed.addresses.insert(address);
+            } else if let Ok(subnet) = text.parse() {
+                closed.subnets.insert(subnet);
+            } else {
+                let rule = "each is an address, or an IPv4 subnet with a prefix from 8 to 30 and \
+                            no bits behind it";
+                return refuse("closed", text, rule);
+            }
+        }
+        Ok(closed)
     }
 
     /// Everything else that placement reads of a host.

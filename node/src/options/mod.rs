@@ -3,25 +3,28 @@
 //! Promises: every option is honoured or refused with the name of the option; unknown ones are
 //! refused. [`Options`] is what a file may say, [`Settings`] is what the parts of the node take.
 //! Does not: look at the machine; a directory that is missing is reported when it is first used.
+//!
+//! What a file may say stands here, the rules that it is held to in `checks`, what comes of it in `settings`.
 
 mod checks;
+pub mod replicas;
+mod settings;
 
 pub(crate) use checks::{absolute, word};
+pub use settings::{Closed, Settings};
 
 use crate::datastore::DatastoreOptions;
 use crate::hypervisor::Deadlines;
 use crate::hypervisor::qemu::AcceleratorChoice;
 use crate::output::syslog::SyslogOptions;
 use crate::registry::RegistryOptions;
-use berth_model::host::NumaNode;
-use berth_model::{Bytes, HostId, MilliCpus, Resources};
+use berth_model::HostId;
 use berth_wire::tls::TlsFiles;
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fmt;
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::time::Duration;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -85,6 +88,11 @@ pub struct Options {
     pub reserve: ReserveOptions,
     #[serde(default)]
     pub guest_egress: GuestEgress,
+    /// Addresses and subnets outside that no guest reaches: `["192.0.2.0/28", "198.51.100.7"]`.
+    #[serde(default)]
+    pub closed: Vec<String>,
+    #[serde(default)]
+    pub network_driver: NetworkDriver,
     /// The control group, of every hierarchy, in which the node makes its own: `/` is the root.
     #[serde(default = "default_cgroup_parent")]
     pub cgroup_parent: PathBuf,
@@ -224,6 +232,18 @@ pub enum GuestEgress {
     LoopbackProtected,
 }
 
+/// What carries frames of container VMs that are started from now on. Those that run keep what they
+/// have.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum NetworkDriver {
+    /// The host's switch alone, which needs no rights.
+    #[default]
+    Switch,
+    /// The kernel, between container VMs; the switch has to be root's.
+    Kernel,
+}
+
 /// How long the parts of a container VM's life may take, in seconds, each 1 to 3,600.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
@@ -246,17 +266,6 @@ impl Default for DeadlineOptions {
             setup_seconds: setup.as_secs(),
             end_seconds: end.as_secs(),
             silence_seconds: silence.as_secs(),
-        }
-    }
-}
-
-impl DeadlineOptions {
-    fn deadlines(&self) -> Deadlines {
-        Deadlines {
-            boot: Duration::from_secs(self.boot_seconds),
-            setup: Duration::from_secs(self.setup_seconds),
-            end: Duration::from_secs(self.end_seconds),
-            silence: Duration::from_secs(self.silence_seconds),
         }
     }
 }
@@ -289,49 +298,6 @@ impl Default for Limits {
     }
 }
 
-/// Options that were checked.
-#[derive(Clone, Debug)]
-pub struct Settings {
-    pub host: HostId,
-    pub host_name: String,
-    pub cluster: String,
-    /// Levels and names, outermost first.
-    pub domain: Vec<(String, String)>,
-    pub networks: BTreeSet<String>,
-    pub labels: BTreeMap<String, String>,
-    pub resources: BTreeMap<String, u64>,
-    pub schedulers: BTreeMap<u64, SocketAddr>,
-    pub tls: TlsFiles,
-    pub stream_listen: SocketAddr,
-    /// `None`: whatever address the listener has.
-    pub stream_advertise: Option<String>,
-    pub metrics_listen: SocketAddr,
-    pub run_directory: PathBuf,
-    pub state_directory: PathBuf,
-    pub datastores: Vec<DatastoreOptions>,
-    pub backup_stores: Vec<BackupStoreOptions>,
-    pub assets_directory: PathBuf,
-    pub qemu: PathBuf,
-    pub qemu_img: PathBuf,
-    pub qemu_storage_daemon: PathBuf,
-    pub mkfs: PathBuf,
-    pub hypervisor: HypervisorKind,
-    pub accelerator: AcceleratorChoice,
-    pub deadlines: Deadlines,
-    pub cpu: Option<MilliCpus>,
-    pub memory: Option<Bytes>,
-    /// Only with the simulated hypervisor; empty: those of the machine.
-    pub numa: Vec<NumaNode>,
-    pub reserve_cpu: MilliCpus,
-    pub reserve_memory: Bytes,
-    pub guest_egress: GuestEgress,
-    pub cgroup_parent: PathBuf,
-    pub clones: CloneOptions,
-    pub limits: Limits,
-    pub registries: RegistryOptions,
-    pub syslog: SyslogOptions,
-}
-
 /// An option that cannot be honoured.
 #[derive(Debug, thiserror::Error)]
 pub enum OptionsError {
@@ -339,55 +305,6 @@ pub enum OptionsError {
     Refused { option: &'static str, value: String, rule: &'static str },
     #[error("option `{option}`: {what} `{value}` stands there twice")]
     Twice { option: &'static str, what: &'static str, value: String },
-}
-
-impl Options {
-    fn settings(self, domain: Vec<(String, String)>) -> Settings {
-        let numa = self.capacity.numa.iter().map(|node| NumaNode {
-            id: node.id,
-            capacity: Resources {
-                cpu: MilliCpus(node.cpu_milli),
-                memory: Bytes::mib(node.memory_mib),
-            },
-        });
-        Settings {
-            host: self.host_id,
-            host_name: self.host_name,
-            cluster: self.cluster,
-            domain,
-            networks: self.networks.into_iter().collect(),
-            labels: self.labels,
-            resources: self.resources,
-            schedulers: self.schedulers,
-            tls: self.tls.files(),
-            stream_listen: self.stream_listen,
-            stream_advertise: self.stream_advertise,
-            metrics_listen: self.metrics_listen,
-            run_directory: self.run_directory,
-            state_directory: self.state_directory,
-            datastores: self.datastores,
-            backup_stores: self.backup_stores,
-            assets_directory: self.assets_directory,
-            qemu: self.qemu,
-            qemu_img: self.qemu_img,
-            qemu_storage_daemon: self.qemu_storage_daemon,
-            mkfs: self.mkfs,
-            hypervisor: self.hypervisor,
-            accelerator: self.accelerator,
-            deadlines: self.deadlines.deadlines(),
-            cpu: self.capacity.cpu_milli.map(MilliCpus),
-            memory: self.capacity.memory_mib.map(Bytes::mib),
-            numa: numa.collect(),
-            reserve_cpu: MilliCpus(self.reserve.cpu_milli),
-            reserve_memory: Bytes::mib(self.reserve.memory_mib),
-            guest_egress: self.guest_egress,
-            cgroup_parent: self.cgroup_parent,
-            clones: self.clones,
-            limits: self.limits,
-            registries: self.registries,
-            syslog: self.syslog,
-        }
-    }
 }
 
 fn default_qemu() -> PathBuf {
@@ -412,39 +329,6 @@ fn default_cgroup_parent() -> PathBuf {
 
 const fn default_reserve_memory_mib() -> u64 {
     512
-}
-
-/// Keys of tables are text in every configuration format; replica ids are numbers.
-pub mod replicas {
-    use serde::de::Error as _;
-    use serde::{Deserialize, Deserializer, Serialize, Serializer};
-    use std::collections::BTreeMap;
-    use std::net::SocketAddr;
-
-    pub fn serialize<S: Serializer>(
-        replicas: &BTreeMap<u64, SocketAddr>,
-        serializer: S,
-    ) -> Result<S::Ok, S::Error> {
-        let named: BTreeMap<String, String> =
-            replicas.iter().map(|(id, address)| (id.to_string(), address.to_string())).collect();
-        named.serialize(serializer)
-    }
-
-    pub fn deserialize<'de, D: Deserializer<'de>>(
-        deserializer: D,
-    ) -> Result<BTreeMap<u64, SocketAddr>, D::Error> {
-        let named = BTreeMap::<String, String>::deserialize(deserializer)?;
-        let parse = |(id, address): (String, String)| {
-            let replica = id.parse().map_err(|_| {
-                D::Error::custom(format!("replica id `{id}` is not a whole number"))
-            })?;
-            let parsed = address.parse().map_err(|_| {
-                D::Error::custom(format!("`{address}` of replica {id} is not `address:port`"))
-            })?;
-            Ok((replica, parsed))
-        };
-        named.into_iter().map(parse).collect()
-    }
 }
 
 #[cfg(test)]

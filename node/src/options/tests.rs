@@ -1,6 +1,8 @@
 //! Which options are taken and which are refused by name.
 
 use super::*;
+use berth_model::host::NumaNode;
+use berth_model::{Bytes, MilliCpus, Resources};
 use std::path::Path;
 
 fn options() -> Options {
@@ -115,6 +117,22 @@ fn what_placement_reads_of_a_host_is_bounded_and_named() {
     ] {
         let error = refused(change);
         assert!(error.contains(text), "{error} does not name {text}");
+    }
+}
+
+#[test]
+fn what_is_closed_to_guests_is_an_address_or_a_subnet() {
+    let with = |closed: &[&str]| {
+        let closed = closed.iter().map(|text| (*text).to_owned()).collect();
+        check(|options| options.closed = closed).map(|settings| settings.closed)
+    };
+    let closed = with(&["192.0.2.0/28", "198.51.100.7", "2001:db8::7"]).unwrap();
+    assert_eq!(closed.subnets, ["192.0.2.0/28".parse().unwrap()].into());
+    let addresses = ["198.51.100.7", "2001:db8::7"].map(|text| text.parse().unwrap());
+    assert_eq!(closed.addresses, addresses.into());
+    for wrong in ["192.0.2.1/28", "192.0.2.0/31", "2001:db8::/64", "example.net", ""] {
+        let error = with(&[wrong]).unwrap_err();
+        assert!(error.contains("`closed`") && error.contains(wrong), "{error}");
     }
 }
 

@@ -23,6 +23,11 @@ impl Lines {
         self.begun
     }
 
+    /// Whether anything that is still to come is skipped.
+    pub fn skips(&self) -> bool {
+        self.begun < self.skip || [self.stdout, self.stderr].contains(&Some(false))
+    }
+
     /// The piece without the lines that are skipped; `None` if nothing is left.
     pub fn keep(&mut self, mut piece: Piece) -> Option<Piece> {
         let Lines { skip, begun, stdout, stderr } = self;

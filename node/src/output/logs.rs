@@ -68,6 +68,22 @@ impl Logs {
         Ok(Logs { request, runs, finished: false })
     }
 
+    /// Of the request's last run alone, from where [`Logs::offset`] was.
+    pub async fn open_at(
+        directory: &Path,
+        request: LogsRequest,
+        offset: u64,
+    ) -> Result<Logs, OutputError> {
+        let reader = Reader::open_at(directory, request.epoch, offset, &Readers::default()).await?;
+        Ok(Logs { request, runs: [(reader, Lines::default())].into(), finished: false })
+    }
+
+    /// Where it is in the log of the last run, once all that is still to come is all that lies behind there.
+    pub fn offset(&self) -> Option<u64> {
+        let (reader, lines) = self.runs.front().filter(|_| self.runs.len() == 1)?;
+        (!lines.skips()).then(|| reader.offset())
+    }
+
     /// Has the run that is followed end at the latest when its readers know that it did.
     pub fn end_with(&mut self, readers: &Readers) {
         if let Some((last, _)) = self.runs.back_mut().filter(|_| self.request.follow) {

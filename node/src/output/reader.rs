@@ -54,6 +54,7 @@ impl Reader {
         let offset = match (&file, from) {
             (Some(file), OutputFrom::Now) => file.last_border().await.map_err(failed(&path))?,
             (Some(file), OutputFrom::Start) => file.first_border().await.map_err(failed(&path))?,
+            (_, OutputFrom::Offset(offset)) => offset,
             (None, _) => 0,
         };
         place.come_to(offset);

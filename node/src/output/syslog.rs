@@ -94,8 +94,17 @@ pub(super) fn place_path(directory: &Path, epoch: Epoch) -> PathBuf {
     directory.join(format!("syslog.{epoch}"))
 }
 
-/// Until the run has ended and all of it was sent. `named`: the options name the server.
-pub async fn forward(directory: PathBuf, epoch: Epoch, readers: Readers, to: Syslog, named: bool) {
+/// Until the run has ended and all of it was sent, or until `stop`: a line that has begun then goes in two messages.
+/// `named`: the options name the server.
+pub async fn forward(
+    directory: PathBuf,
+    epoch: Epoch,
+    readers: Readers,
+    to: Syslog,
+    named: bool,
+    stop: impl Future<Output = ()>,
+) {
+    let mut stop = std::pin::pin!(stop);
     let (sent, known) = Sent::open(place_path(&directory, epoch)).await;
     let mut reader = match Reader::open_at(&directory, epoch, known, &readers).await {
         Ok(reader) => reader,
@@ -107,10 +116,16 @@ pub async fn forward(directory: PathBuf, epoch: Epoch, readers: Readers, to: Sys
     let log = log_path(&directory, epoch);
     let mut link = Link { to, named, connection: None, log, tries: LAST_TRIES };
     let mut halves = Halves::default();
-    while let Some(piece) = reader.next().await {
+    loop {
+        let piece = tokio::select! {
+            biased;
+            () = &mut stop => None,
+            piece = reader.next() => piece,
+        };
         let piece = match piece {
-            Ok(piece) => piece,
-            Err(error) => {
+            None => break,
+            Some(Ok(piece)) => piece,
+            Some(Err(error)) => {
                 tracing::error!(%error, "output does not go to syslog any more");
                 return;
             }
@@ -428,8 +443,10 @@ mod tests {
         writer.say(Stream::Stdout, 1, "one\ntw");
         writer.say(Stream::Stdout, 2, "o\nrest");
         let to = syslog(SyslogServer::Udp(address), SyslogFormat::Plain);
-        let again =
-            |readers| forward(directory.path().to_owned(), Epoch(1), readers, to.clone(), true);
+        let again = |readers| {
+            let never = std::future::pending();
+            forward(directory.path().to_owned(), Epoch(1), readers, to.clone(), true, never)
+        };
         again(Readers::of_ended_run()).await;
         assert_eq!(hear(&server, 3).await, ["one", "two", "rest"]);
         // As a node does that finds the run ended.

@@ -29,7 +29,7 @@ pub struct KeptFile<T> {
 }
 
 impl<T: Clone + Serialize + DeserializeOwned + Send + Sync + 'static> KeptFile<T> {
-    const fn new(name: &'static str, format: Format) -> Self {
+    pub(crate) const fn new(name: &'static str, format: Format) -> Self {
         Self { name, format, content: PhantomData }
     }
 

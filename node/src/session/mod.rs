@@ -8,11 +8,15 @@
 //!     └─────────────────────┴─────────────────────────────┴──────────────────────┘
 //! ```
 //!
+//! Dialling, beats and reports stand here; what becomes of a scheduler's messages is in `hearing`.
+//!
 //! Promises: facts reach the log in order and are sent again until they are kept; an assignment is
 //! obeyed only if it is not older than one before; the agent hears of the end of a session, and
 //! does nothing more on its account until the next one's first assignment. Does not: decide what to
 //! run (`assignment_diff`) or hold container VMs (the agent).
 
+mod contact;
+mod hearing;
 mod kept_file;
 mod link;
 mod obedience;
@@ -21,12 +25,14 @@ mod outbox;
 mod route;
 mod state;
 
-pub use kept_file::{FLOOR, SCHEDULERS};
+pub use contact::{Contact, TERMS, Terms, Testify};
+pub use kept_file::{FLOOR, KeptFile, SCHEDULERS};
 pub use obedience::{Floor, Obedience, Verdict};
 pub use orders::Orders;
 pub use outbox::Outbox;
 
 use crate::mailbox::{Mailbox, Posted};
+use crate::networks::Networks;
 use crate::randomness::jitter;
 use actix::{Actor, Addr, AsyncContext as _, Context, Handler, Message};
 use berth_metrics::node::NodeMetrics;
@@ -35,14 +41,12 @@ use berth_model::certificate::by_name;
 use berth_model::host::HostFacts;
 use berth_model::session::{FromNode, FromScheduler, Schedulers};
 use berth_wire::tls::Tls;
-use obedience::Welcome;
 use orders::Untold;
 use route::{Attempt, Route};
 use state::State;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 
@@ -50,8 +54,6 @@ const MAILBOX: usize = 1024;
 const HEARTBEAT: Duration = Duration::from_secs(1);
 /// From registering to the welcome; a replica that takes longer is left for the next.
 const WELCOME_TIMEOUT: Duration = Duration::from_secs(10);
-/// Heartbeats that a leader may leave unanswered whatever it says of its own patience.
-const PATIENCE_MIN: u64 = 3;
 /// A report that is not kept by then is sent again on the same link.
 const REPORT_TIMEOUT_BEATS: u32 = 10;
 
@@ -66,7 +68,11 @@ pub struct Surroundings {
     pub heard: Option<Schedulers>,
     /// Is told which replicas are the cell's schedulers, whenever the cell says so.
     pub schedulers: watch::Sender<BTreeSet<u64>>,
+    /// Is told whether there is a leader, and what it wants watched.
+    pub contact: watch::Sender<Contact>,
     pub agent: Mailbox<Orders>,
+    /// Are told who is where, and which schedulers there are.
+    pub networks: Networks,
     pub metrics: NodeMetrics,
 }
 
@@ -123,6 +129,7 @@ pub struct Session {
 struct Files {
     floor: watch::Sender<Option<Floor>>,
     schedulers: watch::Sender<Option<Schedulers>>,
+    terms: watch::Sender<Option<Terms>>,
 }
 
 impl Session {
@@ -160,6 +167,7 @@ impl Session {
     fn enter(&mut self, state: State) {
         self.state = state;
         self.around.metrics.session_is(self.state.name());
+        self.show_contact();
     }
 
     fn dial(&mut self, context: &mut Context<Self>) {
@@ -208,138 +216,8 @@ impl Session {
         });
     }
 
-    fn received(&mut self, message: FromScheduler, context: &mut Context<Self>) {
-        match message {
-            FromScheduler::Welcome { cell, incarnation, silent_after_ms } => {
-                let State::Registering { replica, link } = &self.state else {
-                    return self.lose("welcomed out of turn", context);
-                };
-                tracing::info!(replica, %cell, silent_after_ms, "registered with the leader");
-                let link = link.clone();
-                let welcome = self.obedience.welcomed(cell, incarnation);
-                if welcome == Welcome::Past {
-                    let incarnation = incarnation.0;
-                    tracing::error!(replica, %cell, incarnation, "the cell was restored since");
-                    return self.lose("welcomed by a past life of the cell", context);
-                }
-                let beat_ms = u64::try_from(HEARTBEAT.as_millis()).unwrap_or(u64::MAX);
-                // Half of the leader's own: whoever else leads must hear us before it calls us
-                // silent.
-                let patience = (silent_after_ms / 2 / beat_ms).max(PATIENCE_MIN);
-                self.route.welcomed(*replica);
-                self.around.metrics.sessions_opened.inc();
-                self.enter(State::Registered { link, sequence: 0, answered: 0, patience });
-                self.assigned = false;
-                self.whole_wanted = None;
-                self.outbox.rewind();
-                self.tell_facts();
-                self.report();
-                if welcome == Welcome::Anew {
-                    tracing::info!(%cell, "the cell is told what runs here before it is obeyed");
-                    self.tell_agent(Orders::AnswerRoll);
-                }
-            }
-            FromScheduler::Redirect { leader } => {
-                self.route.redirected(leader);
-                if matches!(self.state, State::Registered { .. }) {
-                    self.tell_agent(Orders::SessionLost);
-                }
-                self.dial(context);
-            }
-            FromScheduler::Refused { reason } => {
-                tracing::error!(reason, "the leader refuses this host");
-                self.lose("refused", context);
-            }
-            FromScheduler::Assignment(update) => {
-                if matches!(self.state, State::Registered { .. }) {
-                    let verdict = self.obedience.update(&update);
-                    self.follow(verdict);
-                }
-            }
-            FromScheduler::Heard { sequence: heard } => {
-                if let State::Registered { answered, .. } = &mut self.state {
-                    *answered = heard;
-                }
-            }
-            FromScheduler::ReportKept { last } => {
-                let settled = self.outbox.keep(last);
-                self.beats_without_keep = 0;
-                self.around.metrics.facts_reported.inc_by(settled as u64);
-                if self.roll.take_if(|roll| *roll <= last).is_some() {
-                    self.roll_kept();
-                }
-                self.report();
-            }
-            FromScheduler::Schedulers(schedulers) => self.learn(schedulers),
-        }
-    }
-
-    /// The cell knows what runs here: from now on it is obeyed.
-    fn roll_kept(&mut self) {
-        self.obedience.told();
-        self.keep_floor();
-        if std::mem::take(&mut self.too_early) {
-            let reason = "what runs here had to be told first".to_owned();
-            // The leader has it: a new host need not wait for a beat.
-            if !self.say(FromNode::WholeWanted { reason: reason.clone() }) {
-                self.whole_wanted = Some(reason);
-            }
-        }
-    }
-
-    fn keep_floor(&self) {
-        if let Some(files) = &self.files {
-            files.floor.send_replace(self.obedience.floor());
-        }
-    }
-
-    fn follow(&mut self, verdict: Verdict) {
-        match verdict {
-            Verdict::Obey(assignment) => {
-                let generation = assignment.generation;
-                let whole = i64::try_from(generation.0).unwrap_or(i64::MAX);
-                self.around.metrics.assignment_generation.set(whole);
-                self.around.metrics.assignments_obeyed.inc();
-                self.keep_floor();
-                self.whole_wanted = None;
-                let first = !std::mem::replace(&mut self.assigned, true);
-                self.tell_agent(Orders::Obey { assignment: Arc::new(assignment), first });
-                self.say(FromNode::Obeyed { generation });
-            }
-            Verdict::Older { floor } => {
-                tracing::error!(floor = floor.0, "assignment refused: older than one before");
-                self.around.metrics.assignment_refused("older");
-                let reason = format!("generation {} was obeyed before", floor.0);
-                self.whole_wanted = Some(reason);
-            }
-            Verdict::WholeWanted { reason } => {
-                tracing::warn!(reason, "assignment does not fit");
-                self.around.metrics.assignment_refused("misfit");
-                self.say(FromNode::WholeWanted { reason });
-            }
-            Verdict::Untold => self.too_early = true,
-        }
-    }
-
     fn tell_agent(&mut self, orders: Orders) {
         self.untold.tell(&self.around.agent, orders);
-    }
-
-    /// The cell's schedulers changed, or whom they let in, or this node was away.
-    fn learn(&mut self, schedulers: Schedulers) {
-        if self.around.heard.as_ref().is_some_and(|heard| !schedulers.follows(heard)) {
-            return;
-        }
-        if self.route.learn(&schedulers.addresses) {
-            let replicas: Vec<u64> = schedulers.addresses.keys().copied().collect();
-            tracing::info!(?replicas, "the cell says where its schedulers are");
-        }
-        if let Some(files) = &self.files {
-            files.schedulers.send_replace(Some(schedulers.clone()));
-        }
-        self.around.tls.revoke(by_name(&schedulers.revoked));
-        self.around.schedulers.send_replace(schedulers.addresses.keys().copied().collect());
-        self.around.heard = Some(schedulers);
     }
 
     /// Sends what may go; what does not fit the link's queue goes after the next keep or beat.
@@ -409,6 +287,7 @@ impl Actor for Session {
         self.files = Some(Files {
             floor: FLOOR.keep(directory.clone()),
             schedulers: SCHEDULERS.keep(directory.clone()),
+            terms: TERMS.keep(directory.clone()),
         });
         context.run_interval(HEARTBEAT, Self::beat);
         self.dial(context);

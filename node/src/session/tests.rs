@@ -3,15 +3,18 @@
 use super::*;
 use berth_model::assignment::{VmOrder, Want};
 use berth_model::host::{Accelerator, Supply};
+use berth_model::network::{DirectoryUpdate, PortTarget};
 use berth_model::{
-    Assignment, Bytes, CellId, ContainerId, DatastoreId, Epoch, Generation, Incarnation, MilliCpus,
-    Resources,
+    Assignment, Bytes, CellId, ContainerId, DatastoreId, Epoch, Generation, HostPort, Incarnation,
+    MilliCpus, NetworkId, Protocol, Resources, Subnet, SwitchAddress,
 };
 use berth_wire::codec;
 use berth_wire::identity::{Identity, Role};
 use berth_wire::link::Link;
 use berth_wire::pki::Authority;
 use futures_util::future::{join_all, select_all};
+use std::net::Ipv4Addr;
+use std::sync::Arc;
 use tempfile::TempDir;
 use tokio::net::{TcpListener, TcpStream};
 
@@ -92,6 +95,8 @@ impl Stage {
             floor: FLOOR.load(self.directory.path()).unwrap(),
             heard: SCHEDULERS.load(self.directory.path()).unwrap(),
             schedulers: watch::Sender::new(BTreeSet::new()),
+            contact: watch::Sender::default(),
+            networks: Networks::open(self.directory.path(), true),
             agent: Mailbox::new(&agent, self.metrics.mailbox("agent")),
             metrics: self.metrics.clone(),
         };
@@ -175,6 +180,31 @@ fn assignment(generation: u64, containers: &[u8]) -> Assignment {
 fn update(from: Option<&Assignment>, to: &Assignment) -> FromScheduler {
     let update = to.update_from(from, |id, order| codec::encode(&(id, order)));
     FromScheduler::Assignment(Box::new(update))
+}
+
+#[actix_rt::test]
+async fn networks_hear_who_is_where_before_the_assignment_that_needs_it() {
+    let stage = Stage::new(1).await;
+    let mut networks = None;
+    let mut node = stage.node_with(|around| networks = Some(around.networks.clone()));
+    let mut link = stage.welcome(1).await;
+    let port = HostPort { protocol: Protocol::Tcp, port: 80, address: Ipv4Addr::UNSPECIFIED };
+    let target = PortTarget {
+        network: NetworkId::from_bytes([1; 32]),
+        subnet: Subnet { address: Ipv4Addr::new(172, 18, 0, 0), prefix: 16 },
+        gateway: Ipv4Addr::new(172, 18, 0, 1),
+        address: Ipv4Addr::new(172, 18, 0, 2),
+        port: 80,
+        mac: [2; 6],
+        at: SwitchAddress { address: ([127, 0, 0, 1], 1).into(), key: [3; 32] },
+        alone: false,
+    };
+    let ports = vec![(port, Some(target.clone()))];
+    let told = DirectoryUpdate { whole: true, ports, ..DirectoryUpdate::default() };
+    link.send(&FromScheduler::Directory(Box::new(told))).await.unwrap();
+    link.send(&update(None, &assignment(1, &[1]))).await.unwrap();
+    assert!(matches!(ordered(&mut node).await, Orders::Obey { .. }));
+    assert_eq!(networks.unwrap().directory().ports, [(port, target)].into());
 }
 
 #[actix_rt::test]
@@ -410,4 +440,32 @@ async fn a_restored_cell_is_told_what_runs_here_before_it_is_obeyed() {
     let (mut link, _) = stage.meet(1).await;
     link.send(&welcome(Incarnation(0))).await.unwrap();
     assert_eq!(link.receive::<FromNode>().await.unwrap_or(None), None, "the node leaves");
+}
+
+#[actix_rt::test]
+async fn a_watch_ends_with_its_session_and_its_terms_stay() {
+    use berth_model::availability::witness::Watch;
+    let stage = Stage::new(1).await;
+    let (contact, mut seen) = watch::channel(Contact::default());
+    let node = stage.node_with(|around| around.contact = contact);
+    let testify = Mailbox::new(&node.session, stage.metrics.mailbox("session"));
+    let mut shown = async |wanted: fn(&Contact) -> bool| {
+        tokio::time::timeout(DEADLINE, seen.wait_for(wanted)).await.unwrap().unwrap().clone()
+    };
+    let mut link = stage.welcome(1).await;
+    shown(|contact| contact.has_leader).await;
+    testify.ask(Testify(FromNode::Usage(vec![]))).await.unwrap();
+    let landmarks = vec!["192.0.2.1:53".to_owned()];
+    let watch = Watch { lease_seconds: 30, landmarks: landmarks.clone(), ..Watch::default() };
+    link.send(&FromScheduler::Watch(Box::new(watch))).await.unwrap();
+    shown(|contact| contact.watch.is_some()).await;
+    testify.ask(Testify(FromNode::Sightings(vec![]))).await.unwrap();
+    let mut said = next(&mut link).await;
+    while !matches!(said, FromNode::Sightings(_) | FromNode::Usage(_)) {
+        said = next(&mut link).await;
+    }
+    assert_eq!(said, FromNode::Sightings(vec![]), "nothing is told before a watch");
+    drop(link);
+    let after = shown(|contact| !contact.has_leader).await;
+    assert_eq!((after.watch, after.terms), (None, Some(Terms { lease_seconds: 30, landmarks })));
 }

@@ -4,13 +4,15 @@
 //! one that stops reading holds up neither the process nor anybody else, one that is slow the process
 //! alone, and only when it is as far behind as a log may be long (see [`crate::output::Readers`]); stdin
 //! waits for the process; a client that leaves closes stdin where the container VM was asked to do that.
+//! Of a run that moves the client is told where to read on, and is given back what the run did not get.
 
 use super::logs::as_output;
-use super::{Close, Surroundings, close, locate, refuse, send};
+use super::{Close, Surroundings, close, locate, moved, refuse, send};
 use crate::agent::Located;
 use crate::causes::with_causes;
 use crate::output::Reader;
 use crate::vm::VmHandle;
+use berth_model::guest::STDIN_DATA_MAX;
 use berth_model::stream::{DATA_MAX, FromNode, OutputFrom, StreamRefusal, ToNode};
 use berth_model::{ContainerId, Epoch};
 use berth_wire::link::{Link, LinkReceiver, LinkSender};
@@ -39,15 +41,17 @@ pub async fn serve(
         Err(error) => return refuse(link, StreamRefusal::Other(with_causes(&error))).await,
     };
     let (mut sender, mut receiver) = link.split();
+    let run = located.run.as_ref();
     let output = async {
-        match send(&mut sender, &FromNode::Accepted).await {
-            Ok(()) => pump_output(&mut sender, reader).await,
-            Err(end) => end,
-        }
+        send(&mut sender, &FromNode::Accepted).await?;
+        pump_output(&mut sender, reader, run).await
     };
-    let end = tokio::select! {
-        end = output => end,
-        end = pump_input(&mut receiver, input.as_ref()) => end,
+    // Both come back only if the run has moved.
+    let end = match tokio::try_join!(output, pump_input(&mut receiver, run, input.as_ref())) {
+        Ok((moved, untaken)) => {
+            give_back(&mut sender, &mut receiver, moved, untaken).await.err().unwrap_or(Close::End)
+        }
+        Err(end) => end,
     };
     close(sender, end).await;
     Ok(())
@@ -70,52 +74,97 @@ fn input(
     }
 }
 
-/// Until the end of the run.
-async fn pump_output(sender: &mut LinkSender, mut reader: Reader) -> Close {
-    while let Some(piece) = reader.next().await {
-        let sent = match piece {
-            Ok(piece) => send(sender, &as_output(piece)).await,
-            Err(error) => return Close::Failed(with_causes(&error)),
+/// Until the end of the run; or until it has moved, and answers what is to be said of that.
+async fn pump_output(
+    sender: &mut LinkSender,
+    mut reader: Reader,
+    run: Option<&VmHandle>,
+) -> Result<FromNode, Close> {
+    loop {
+        let piece = tokio::select! {
+            biased;
+            to = moved(run) => return Ok(FromNode::Moved { to, offset: reader.offset() }),
+            piece = reader.next() => piece.ok_or(Close::End)?,
         };
-        if let Err(end) = sent {
-            return end;
-        }
+        let piece = piece.map_err(|error| Close::Failed(with_causes(&error)))?;
+        send(sender, &as_output(piece)).await?;
     }
-    Close::End
 }
 
-/// Until the client leaves.
-async fn pump_input(receiver: &mut LinkReceiver, run: Option<&VmHandle>) -> Close {
+/// Until the client leaves; or until the run has moved, and answers what that did not get.
+async fn pump_input(
+    receiver: &mut LinkReceiver,
+    run: Option<&VmHandle>,
+    input: Option<&VmHandle>,
+) -> Result<Vec<ToNode>, Close> {
+    // It may never have left this node, and is harmless to repeat.
+    let mut eof = None;
     loop {
-        let taken = match (receiver.receive::<ToNode>().await, run) {
+        let heard = tokio::select! {
+            biased;
+            _ = moved(run) => return Ok(eof.into_iter().collect()),
+            heard = receiver.receive::<ToNode>() => heard,
+        };
+        let untaken = match (heard, input) {
             (Ok(Some(ToNode::Data(data))), _) if data.len() > DATA_MAX => {
-                return Close::Failed("a piece of stdin is over 256 KiB".into());
+                return Err(Close::Failed("a piece of stdin is over 256 KiB".into()));
             }
             (Ok(Some(ToNode::Data(data))), Some(run)) => {
-                unless_gone(run.write_stdin(Bytes::from(data)), receiver.hung_up()).await
+                unless_gone(write(run, Bytes::from(data)), receiver.hung_up()).await
             }
             (Ok(Some(ToNode::Eof)), Some(run)) => {
-                unless_gone(run.close_stdin(), receiver.hung_up()).await
+                eof = Some(ToNode::Eof);
+                // As in `write`.
+                unless_gone(run.close_stdin(), receiver.hung_up()).await.map(|_| None)
             }
-            (Ok(Some(ToNode::Data(_) | ToNode::Eof)), None) => Some(Ok(())),
-            (Ok(Some(ToNode::Request(_))), _) => return Close::Failed("asked twice".into()),
+            (Ok(Some(ToNode::Data(_) | ToNode::Eof)), None) => Some(None),
+            (Ok(Some(ToNode::Request(_))), _) => return Err(Close::Failed("asked twice".into())),
             (Ok(None) | Err(_), _) => None,
         };
-        match taken {
-            Some(Ok(())) => {}
-            // A process that has closed its stdin, or is over, takes no more; that is no failure of
-            // the stream, whose output goes on to its end.
-            Some(Err(error)) => {
-                tracing::debug!(error = with_causes(&error), "stdin was not taken");
-            }
+        match untaken {
+            Some(None) => {}
+            Some(Some(rest)) => return Ok(eof.into_iter().chain([ToNode::Data(rest)]).collect()),
             None => {
-                if let Some(run) = run.filter(|run| run.settings().order.spec.stdin_once) {
+                if let Some(run) = input.filter(|run| run.settings().order.spec.stdin_once) {
                     shut(run).await;
                 }
-                return Close::Gone;
+                return Err(Close::Gone);
             }
         }
     }
+}
+
+/// Answers what is left of it, if the run has moved meanwhile.
+async fn write(run: &VmHandle, mut rest: Bytes) -> Option<Vec<u8>> {
+    while !rest.is_empty() {
+        // So much is taken whole or not at all.
+        let count = rest.len().min(STDIN_DATA_MAX);
+        if let Err(error) = run.write_stdin(rest.slice(..count)).await {
+            // A process that has closed its stdin, or is over, takes no more; that is no failure of
+            // the stream, whose output goes on to its end.
+            tracing::debug!(error = with_causes(&error), "stdin was not taken");
+            return run.went_to().await.map(|_| rest.to_vec());
+        }
+        rest = rest.slice(count..);
+    }
+    None
+}
+
+/// Says where the run is, and sends back all that the client has sent until it hears of that.
+pub async fn give_back(
+    sender: &mut LinkSender,
+    receiver: &mut LinkReceiver,
+    moved: FromNode,
+    untaken: Vec<ToNode>,
+) -> Result<(), Close> {
+    send(sender, &moved).await?;
+    for said in untaken {
+        send(sender, &FromNode::Untaken(Box::new(said))).await?;
+    }
+    while let Some(said) = receiver.receive::<ToNode>().await? {
+        send(sender, &FromNode::Untaken(Box::new(said))).await?;
+    }
+    Ok(())
 }
 
 /// Closes the stdin of a process whose client has left.

@@ -12,10 +12,10 @@ use super::images::{blocking, failed};
 use super::{Close, Surroundings, close, hello, reach, refuse, send};
 use crate::causes::with_causes;
 use crate::images::{Form, Incoming, LoadError, SavedFrom, Saving, Shelf};
-use berth_model::ImageId;
 use berth_model::stream::{
     BringOrder, FromNode, MESSAGE_MAX, SavedImage, StreamRefusal, StreamRequest, ToNode,
 };
+use berth_model::{HostId, ImageId};
 use berth_wire::identity::Role;
 use berth_wire::link::{Link, LinkError};
 use std::net::SocketAddr;
@@ -51,6 +51,17 @@ pub async fn serve(
     };
     close(sender, end).await;
     Ok(())
+}
+
+/// For a run that is about to come with its disks; an error is why it cannot.
+pub(super) async fn for_migration(around: &Surroundings, order: &BringOrder) -> Result<(), String> {
+    let unbrought = |why: String| format!("its image cannot be brought to the target: {why}");
+    let datastore = reach(around, order.to).map_err(|refusal| unbrought(refusal.to_string()))?;
+    match bring(around, Shelf { datastore, endpoint: order.endpoint }, order).await {
+        Ok(()) => Ok(()),
+        Err(Close::Failed(why)) => Err(unbrought(why)),
+        Err(_) => Err(unbrought("a link broke".to_owned())),
+    }
 }
 
 async fn bring(around: &Surroundings, shelf: Shelf, order: &BringOrder) -> Result<(), Close> {
@@ -103,7 +114,8 @@ async fn fetch(
     order: &BringOrder,
     mut incoming: Incoming,
 ) -> Result<Incoming, Close> {
-    let mut link = dial(around, order).await.map_err(Close::Failed)?;
+    let connecting = connect(around, order.host, &order.address, wanted(order.image, order));
+    let mut link = connecting.await.map_err(Close::Failed)?;
     let said = |words: String| Close::Failed(format!("the host that has the image: {words}"));
     loop {
         let Ok(heard) = tokio::time::timeout(SILENCE, link.receive::<FromNode>()).await else {
@@ -124,26 +136,31 @@ async fn fetch(
     }
 }
 
-async fn dial(around: &Surroundings, order: &BringOrder) -> Result<Link, String> {
-    let address: SocketAddr = match order.address.parse() {
+/// Asks the node of `host`, which takes streams at `address`.
+pub(super) async fn connect(
+    around: &Surroundings,
+    host: HostId,
+    address: &str,
+    request: StreamRequest,
+) -> Result<Link, String> {
+    let address: SocketAddr = match address.parse() {
         Ok(address) => address,
         Err(_) => {
-            let found = tokio::net::lookup_host(&order.address).await;
+            let found = tokio::net::lookup_host(address).await;
             found
                 .ok()
                 .and_then(|mut all| all.next())
-                .ok_or_else(|| format!("`{}` of {} is no address", order.address, order.host))?
+                .ok_or_else(|| format!("`{address}` of {host} is no address"))?
         }
     };
-    let trouble =
-        |error: LinkError| format!("{} at {address}: {}", order.host, with_causes(&error));
+    let trouble = |error: LinkError| format!("{host} at {address}: {}", with_causes(&error));
     let (mut link, peer) = around.tls.connect(address, Role::Node).await.map_err(trouble)?;
-    if peer.id != order.host.to_string() {
-        return Err(format!("{} was asked for, but {} answered", order.host, peer.id));
+    if peer.id != host.to_string() {
+        return Err(format!("{host} was asked for, but {} answered", peer.id));
     }
     link.hello(&hello()).await.map_err(trouble)?;
     link.set_limit(MESSAGE_MAX);
-    link.send(&ToNode::Request(wanted(order.image, order))).await.map_err(trouble)?;
+    link.send(&ToNode::Request(request)).await.map_err(trouble)?;
     Ok(link)
 }
 

@@ -6,8 +6,9 @@ use crate::agent::Located;
 use crate::causes::with_causes;
 use crate::vm::{VmError, VmHandle};
 use berth_model::stream::{FromNode, StreamRefusal};
-use berth_model::{ContainerId, Epoch};
+use berth_model::{ContainerId, Epoch, NetworkId};
 use berth_wire::link::{Link, LinkSender};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// Between samples for one who follows.
@@ -60,6 +61,22 @@ pub async fn await_frozen(
     Ok(())
 }
 
+/// As [`await_frozen`], for its networks.
+pub async fn await_nics(
+    link: Link,
+    around: &Surroundings,
+    container: ContainerId,
+    epoch: Epoch,
+    networks: BTreeSet<NetworkId>,
+) -> Result<(), StreamRefusal> {
+    let run = match running(around, container, epoch).await {
+        Ok(run) => run,
+        Err(refusal) => return refuse(link, refusal).await,
+    };
+    answer(link, async { run.await_nics(&networks).await.map(|()| None) }).await;
+    Ok(())
+}
+
 pub async fn health(
     link: Link,
     around: &Surroundings,
@@ -86,7 +103,14 @@ pub async fn stats(
         Err(refusal) => return refuse(link, refusal).await,
     };
     if !follow {
-        let sample = async { run.sample().await.map(|s| Some(FromNode::Stats(Box::new(s)))) };
+        let sample = async {
+            match run.sample().await {
+                Err(VmError::Moved) => {
+                    Ok(Some(FromNode::Moved { to: run.moved().await, offset: 0 }))
+                }
+                sample => sample.map(|sample| Some(FromNode::Stats(Box::new(sample)))),
+            }
+        };
         answer(link, sample).await;
         return Ok(());
     }
@@ -111,6 +135,7 @@ async fn samples(sender: &mut LinkSender, run: &VmHandle) -> Close {
         let sample = match run.sample().await {
             Ok(sample) => sample,
             Err(VmError::Ended) => return Close::End,
+            Err(VmError::Moved) => return Close::Moved(run.moved().await, 0),
             Err(error) => return Close::Failed(with_causes(&error)),
         };
         if let Err(end) = send(sender, &FromNode::Stats(Box::new(sample))).await {

@@ -1,11 +1,14 @@
 //! What a container VM's agent does itself for a client: looking at processes and files, archives in
 //! and out.
+//!
+//! Does not: take an errand along with a run that moves. Who reads an archive is told where to ask again, others that
+//! it failed.
 
 use super::exec::pump_input;
-use super::{Close, SEND_TIMEOUT, Surroundings, close, locate, refuse, send};
+use super::{Close, PATIENCE, SEND_TIMEOUT, Surroundings, close, locate, refuse, send};
 use crate::agent::{NoVisit, Visit};
 use crate::causes::with_causes;
-use crate::vm::{Exec, ExecHeard, Phase};
+use crate::vm::{Exec, ExecHeard, Phase, VmHandle};
 use berth_model::errand::Errand;
 use berth_model::exec::{FromExec, ToExec};
 use berth_model::guest::ExitCause;
@@ -18,6 +21,8 @@ use std::time::Duration;
 const WORDS_MAX: usize = 4096;
 /// For so long a container stays halted for a client that takes nothing.
 const HALTED_PATIENCE: Duration = Duration::from_secs(20);
+const MOVED: &str =
+    "the container has moved to another host meanwhile, and this was done only in part; try again";
 
 pub async fn serve(
     link: Link,
@@ -26,22 +31,27 @@ pub async fn serve(
     epoch: Epoch,
     errand: Errand,
 ) -> Result<(), StreamRefusal> {
+    let is_asked_again = matches!(errand, Errand::Pack { .. } | Errand::Export);
     let begun = async {
         let located = locate(around, container, epoch).await?;
         let run = located.run.ok_or(StreamRefusal::NotHere(container))?;
+        // One that has just come is taken up in a moment; if not, the exec says so.
+        let _ =
+            tokio::time::timeout(PATIENCE, run.phase().wait_for(|phase| *phase != Phase::Adopting))
+                .await;
         let begun = run.exec(ToExec::Errand(errand)).await;
-        begun.map_err(|error| StreamRefusal::Other(with_causes(&error)))
+        begun.map(|begun| (begun, run)).map_err(|error| StreamRefusal::Other(with_causes(&error)))
     };
-    let begun = match begun.await {
+    let (begun, run) = match begun.await {
         Ok(begun) => begun,
         Err(refusal) => return refuse(link, refusal).await,
     };
     let (mut sender, mut receiver) = link.split();
     let end = match send(&mut sender, &FromNode::Accepted).await {
         Err(end) => end,
-        Ok(()) => carry_out(&mut sender, &mut receiver, begun, SEND_TIMEOUT).await,
+        Ok(()) => carry_out(&mut sender, &mut receiver, (begun, &run), SEND_TIMEOUT).await,
     };
-    close(sender, end).await;
+    close(sender, if is_asked_again { end } else { failed_if_moved(end) }).await;
     Ok(())
 }
 
@@ -65,7 +75,9 @@ pub async fn serve_halted(
             let work = async {
                 match run.exec(ToExec::Errand(errand)).await {
                     Ok(begun) => {
-                        carry_out(&mut sender, &mut receiver, begun, HALTED_PATIENCE).await
+                        let end =
+                            carry_out(&mut sender, &mut receiver, (begun, &run), HALTED_PATIENCE);
+                        failed_if_moved(end.await)
                     }
                     Err(error) => Close::Failed(with_causes(&error)),
                 }
@@ -113,7 +125,10 @@ pub async fn visit(
                 visitor.machine.exec(ToExec::Errand(errand)).await
             };
             match begun.await {
-                Ok(begun) => carry_out(&mut sender, &mut receiver, begun, SEND_TIMEOUT).await,
+                Ok(begun) => {
+                    carry_out(&mut sender, &mut receiver, (begun, &visitor.machine), SEND_TIMEOUT)
+                        .await
+                }
                 Err(_) => Close::Failed("the container's disks could not be opened".to_owned()),
             }
         }
@@ -126,17 +141,26 @@ pub async fn visit(
 async fn carry_out(
     sender: &mut LinkSender,
     receiver: &mut LinkReceiver,
-    begun: Exec,
+    (begun, run): (Exec, &VmHandle),
     patience: Duration,
 ) -> Close {
     let Exec { handle, stdin, mut heard } = begun;
     let end = tokio::select! {
         end = pump_output(sender, &mut heard, patience) => end,
-        end = pump_input(receiver, stdin) => end,
+        Err(end) = pump_input(receiver, stdin, run) => end,
     };
+    if heard.is_cut()
+        && let Some(to) = run.went_to().await
+    {
+        return Close::Moved(to, 0);
+    }
     // One that has ended needs not be left.
     let _ = handle.say(ToExec::Leave).await;
     end
+}
+
+fn failed_if_moved(end: Close) -> Close {
+    if matches!(end, Close::Moved(..)) { Close::Failed(MOVED.to_owned()) } else { end }
 }
 
 async fn pump_output(sender: &mut LinkSender, heard: &mut ExecHeard, patience: Duration) -> Close {

@@ -1,31 +1,49 @@
 //! Logs of a container VM: the output of its runs, whoever ran them, read from the datastore.
 //!
-//! Promises: nothing of the container VM need run, here or anywhere; the client's pace is the pace.
+//! Promises: nothing of the container VM need run, here or anywhere; the client's pace is the pace. Who
+//! follows a run that moves is told where to read on, so that this host can go down.
 
-use super::{Close, Surroundings, close, reach, refuse, send};
+use super::{Close, Surroundings, close, locate, moved, reach, refuse, send};
 use crate::agent::Locate;
 use crate::causes::with_causes;
 use crate::output::{Logs, LogsRequest, Piece};
+use crate::vm::VmHandle;
 use berth_model::stream::{FromNode, StreamRefusal, ToNode};
 use berth_model::{ContainerId, DatastoreId};
 use berth_wire::link::{Link, LinkReceiver, LinkSender};
+use std::time::Duration;
 
+/// Between looks whether one who skips lines of a run that has moved is past them.
+const LOOK: Duration = Duration::from_millis(50);
+
+/// `from`: of the request's last run alone, from this offset.
 pub async fn serve(
     link: Link,
     around: &Surroundings,
     datastore: DatastoreId,
     container: ContainerId,
     request: LogsRequest,
+    from: Option<u64>,
 ) -> Result<(), StreamRefusal> {
-    let home = match reach(around, datastore) {
-        Ok(datastore) => datastore.container(container),
-        Err(refusal) => return refuse(link, refusal).await,
+    let located = match from {
+        // It is just coming.
+        Some(_) => locate(around, container, request.epoch).await.ok(),
+        None => around.agent.ask(Locate(container)).await.flatten(),
     };
-    let located = around.agent.ask(Locate(container)).await.flatten();
     let located = located.filter(|located| located.epoch == request.epoch);
-    // Of a container that was removed just now, the output lies elsewhere for a moment.
-    let directory = located.as_ref().map_or(&home, |located| &located.directory);
-    let mut logs = match Logs::open(directory, request).await {
+    // It lies elsewhere of a container that was removed just now, and of one that has brought its delta along.
+    let directory = &match (&located, reach(around, datastore)) {
+        (Some(located), Ok(_)) => located.directory.clone(),
+        (Some(located), Err(_)) if from.is_some() => located.directory.clone(),
+        (None, Ok(datastore)) => datastore.container(container),
+        (Some(_) | None, Err(refusal)) => return refuse(link, refusal).await,
+    };
+    let run = located.as_ref().and_then(|located| located.run.clone()).filter(|_| request.follow);
+    let opened = match from {
+        Some(offset) => Logs::open_at(directory, request, offset).await,
+        None => Logs::open(directory, request).await,
+    };
+    let mut logs = match opened {
         Ok(logs) => logs,
         Err(error) => return refuse(link, StreamRefusal::Other(with_causes(&error))).await,
     };
@@ -36,7 +54,7 @@ pub async fn serve(
     let (mut sender, mut receiver) = link.split();
     let output = async {
         match send(&mut sender, &FromNode::Accepted).await {
-            Ok(()) => pump(&mut sender, logs).await,
+            Ok(()) => pump(&mut sender, logs, run.as_ref()).await,
             Err(end) => end,
         }
     };
@@ -48,17 +66,30 @@ pub async fn serve(
     Ok(())
 }
 
-async fn pump(sender: &mut LinkSender, mut logs: Logs) -> Close {
-    while let Some(piece) = logs.next().await {
+async fn pump(sender: &mut LinkSender, mut logs: Logs, run: Option<&VmHandle>) -> Close {
+    let mut host = None;
+    loop {
+        if let Some((to, offset)) = host.zip(logs.offset()) {
+            return Close::Moved(to, offset);
+        }
+        let piece = tokio::select! {
+            biased;
+            to = moved(run), if host.is_none() => {
+                host = Some(to);
+                continue;
+            }
+            piece = logs.next() => piece,
+            () = tokio::time::sleep(LOOK), if host.is_some() => continue,
+        };
         let sent = match piece {
-            Ok(piece) => send(sender, &as_output(piece)).await,
-            Err(error) => return Close::Failed(with_causes(&error)),
+            Some(Ok(piece)) => send(sender, &as_output(piece)).await,
+            Some(Err(error)) => return Close::Failed(with_causes(&error)),
+            None => return Close::End,
         };
         if let Err(end) = sent {
             return end;
         }
     }
-    Close::End
 }
 
 /// A client that follows a quiet log says nothing; only its link tells that it has left.

@@ -5,8 +5,11 @@
 //!                                                       └──────┴─ Refused
 //! ```
 //!
+//! `listener` goes as far as the request, `dispatch` from there to the file of its kind; what all kinds share
+//! stands here.
+//!
 //! Promises: only schedulers are served that the cell has at the moment, whatever certificates there are,
-//! and other nodes where they ask for an image; streams are bounded, and one beyond is refused, not kept
+//! and other nodes where they ask for an image or hand a run over; streams are bounded, and one beyond is refused, not kept
 //! waiting; each runs in a task of its own and waits only for its own client, so a slow one stalls nobody;
 //! a stream that could not do all that it was asked for says so, and one that is cut says nothing, which
 //! its client takes for an error.
@@ -15,44 +18,40 @@ mod attach;
 mod bring;
 mod control;
 mod disk_use;
+mod dispatch;
 mod errand;
 mod exec;
+mod handover;
 mod images;
+mod listener;
 mod load;
 mod logs;
 mod volumes;
 
+pub use listener::serve;
+
 use crate::agent::{Locate, Located, Visit};
-use crate::causes::with_causes;
 use crate::datastore::{Datastore, ReachedReader};
 use crate::hypervisor::Hypervisor;
-use crate::images::{Form, Loader};
+use crate::images::Loader;
 use crate::mailbox::Mailbox;
-use crate::output::LogsRequest;
+use crate::vm::VmHandle;
+use crate::vm::migration::Passages;
 use crate::volumes::backups::BackupStores;
 use berth_metrics::IntGauge;
 use berth_metrics::node::NodeMetrics;
 use berth_model::registry::RegistryTrouble;
-use berth_model::stream::{
-    FromNode, MESSAGE_MAX, PROTOCOL_MAX, PROTOCOL_MIN, StreamRefusal, StreamRequest, ToNode,
-};
-use berth_model::{ContainerId, DatastoreId, Epoch};
+use berth_model::stream::{FromNode, PROTOCOL_MAX, PROTOCOL_MIN, StreamRefusal};
+use berth_model::{ContainerId, DatastoreId, Epoch, HostId};
 use berth_wire::hello::Hello;
-use berth_wire::identity::Role;
 use berth_wire::link::{Link, LinkError, LinkSender};
-use berth_wire::presence::Presence;
-use berth_wire::strangers::Strangers;
 use berth_wire::tls::Tls;
-use exec::Execs;
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 
-/// Peers that have not said what they want.
-const UNKNOWN_MAX: usize = 1024;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// A scheduler may hear of a start before this node does, or be one before this node hears of it; for so
 /// long either is waited for.
@@ -81,6 +80,7 @@ pub struct Surroundings {
     /// `qemu-img`.
     pub image_tool: PathBuf,
     pub backups: BackupStores,
+    pub passages: Passages,
 }
 
 /// How a stream came to its end.
@@ -90,6 +90,8 @@ pub(crate) enum Close {
     Failed(String),
     /// An image registry did not do what was wanted of it.
     RegistryRefused(RegistryTrouble, String),
+    /// The run goes on at another host, and its output at this offset.
+    Moved(HostId, u64),
     /// The client is gone, or the link broke: there is nobody to tell.
     Gone,
 }
@@ -97,234 +99,6 @@ pub(crate) enum Close {
 impl From<LinkError> for Close {
     fn from(_: LinkError) -> Close {
         Close::Gone
-    }
-}
-
-/// Serves as long as this thread's runtime lives. The listener does not block; the streams are tasks
-/// of the same thread, and what they share stays on it.
-pub async fn serve(listener: std::net::TcpListener, around: Surroundings) {
-    if let Err(error) = actix_rt::spawn(accept(listener, around)).await {
-        tracing::error!(%error, "streams are served no longer");
-    }
-}
-
-async fn accept(listener: std::net::TcpListener, around: Surroundings) {
-    let listener = match TcpListener::from_std(listener) {
-        Ok(listener) => listener,
-        Err(error) => {
-            tracing::error!(%error, "streams cannot be served");
-            return;
-        }
-    };
-    let strangers = Strangers::new(UNKNOWN_MAX);
-    let slots = Arc::new(Semaphore::new(around.limit));
-    let execs = Execs::default();
-    loop {
-        let (tcp, peer) = match listener.accept().await {
-            Ok(accepted) => accepted,
-            Err(error) => {
-                tracing::warn!(%error, "no stream can be accepted");
-                tokio::time::sleep(Duration::from_millis(100)).await;
-                continue;
-            }
-        };
-        let Some(stranger) = strangers.enter(peer.ip()) else {
-            tracing::warn!(%peer, "too many connections at once, this one is closed");
-            continue;
-        };
-        let (around, slots, execs) = (around.clone(), slots.clone(), execs.clone());
-        actix_rt::spawn(async move {
-            let asked = ask(tcp, &around).await;
-            drop(stranger);
-            match asked {
-                Ok(Some((link, Role::Node, request))) => {
-                    admit_node(link, request, &around, &slots).await;
-                }
-                Ok(Some((link, _, request))) => {
-                    admit(link, request, around, &slots, &execs).await;
-                }
-                Ok(None) => {}
-                Err(error) => {
-                    tracing::warn!(%peer, error = with_causes(&error), "stream did not open");
-                }
-            }
-        });
-    }
-}
-
-/// Who is it, and what does it want? `None` if it left without asking, or may not ask.
-async fn ask(
-    tcp: TcpStream,
-    around: &Surroundings,
-) -> Result<Option<(Link, Role, StreamRequest)>, LinkError> {
-    let presence = Presence::of(&tcp);
-    let (mut link, peer) = around.tls.accept(tcp, &[Role::Scheduler, Role::Node]).await?;
-    link.watch(presence);
-    link.set_limit(MESSAGE_MAX);
-    link.hello(&hello()).await?;
-    let request = tokio::time::timeout(REQUEST_TIMEOUT, link.receive::<ToNode>())
-        .await
-        .map_err(|_| LinkError::TimedOut("request"))??;
-    match request {
-        None => Ok(None),
-        Some(ToNode::Request(request)) => {
-            if peer.role == Role::Scheduler && !is_known(&around.schedulers, &peer.id).await {
-                tracing::warn!(replica = peer.id, "the cell has no such scheduler");
-                around.metrics.stream_refused(kind(&request));
-                // Logged and counted.
-                let _ = refuse(link, StreamRefusal::UnknownScheduler(peer.id)).await;
-                return Ok(None);
-            }
-            Ok(Some((link, peer.role, request)))
-        }
-        Some(ToNode::Data(_) | ToNode::Eof) => {
-            let refusal = StreamRefusal::Other("the first message of a stream asks".into());
-            link.send(&FromNode::Refused(refusal)).await?;
-            Ok(None)
-        }
-    }
-}
-
-/// Whether the cell has this scheduler. The certificate of one that was removed is good for years.
-async fn is_known(schedulers: &watch::Receiver<BTreeSet<u64>>, id: &str) -> bool {
-    let Ok(replica) = id.parse::<u64>() else { return false };
-    let mut schedulers = schedulers.clone();
-    let told = schedulers.wait_for(|schedulers| schedulers.contains(&replica));
-    tokio::time::timeout(PATIENCE, told).await.is_ok_and(|told| told.is_ok())
-}
-
-/// Another node, which copies an image to a datastore that this host does not reach.
-async fn admit_node(link: Link, request: StreamRequest, around: &Surroundings, slots: &Semaphore) {
-    let kind = kind(&request);
-    let outcome = match (request, slots.try_acquire()) {
-        (StreamRequest::SaveImages { images }, Ok(_slot)) => {
-            let _open = Open::new(around.metrics.streams_open(kind));
-            images::save(link, around, images, Form::Stored).await
-        }
-        (_, Err(_)) => refuse(link, StreamRefusal::TooMany).await,
-        (_, Ok(_)) => {
-            let refusal = StreamRefusal::Other("a node may ask for images alone".into());
-            refuse(link, refusal).await
-        }
-    };
-    if let Err(refusal) = outcome {
-        tracing::info!(kind, %refusal, "stream of another node refused");
-        around.metrics.stream_refused(kind);
-    }
-}
-
-async fn admit(
-    mut link: Link,
-    request: StreamRequest,
-    around: Surroundings,
-    slots: &Semaphore,
-    execs: &Execs,
-) {
-    let kind = kind(&request);
-    let Ok(_slot) = slots.try_acquire() else {
-        around.metrics.stream_refused(kind);
-        let refused = FromNode::Refused(StreamRefusal::TooMany);
-        // It is refused either way; whether it hears why depends on it.
-        let _ = tokio::time::timeout(REQUEST_TIMEOUT, link.send(&refused)).await;
-        return;
-    };
-    let _open = Open::new(around.metrics.streams_open(kind));
-    let outcome = match request {
-        StreamRequest::Attach { container, epoch, from, stdin } => {
-            attach::serve(link, &around, container, epoch, from, stdin).await
-        }
-        StreamRequest::Logs { container, datastore, epoch, follow, since, until, tail } => {
-            let request = LogsRequest { epoch, follow, since, until, tail };
-            logs::serve(link, &around, datastore, container, request).await
-        }
-        StreamRequest::LoadImages { datastore, endpoint } => {
-            load::serve(link, &around, datastore, endpoint).await
-        }
-        StreamRequest::Signal { container, epoch, signal } => {
-            control::signal(link, &around, container, epoch, signal).await
-        }
-        StreamRequest::Resize { container, epoch, rows, columns } => {
-            control::resize(link, &around, container, epoch, rows, columns).await
-        }
-        StreamRequest::Stats { container, epoch, follow } => {
-            control::stats(link, &around, container, epoch, follow).await
-        }
-        StreamRequest::AwaitFrozen { container, epoch, frozen } => {
-            control::await_frozen(link, &around, container, epoch, frozen).await
-        }
-        StreamRequest::DiskUse { datastore, containers } => {
-            disk_use::serve(link, &around, datastore, containers).await
-        }
-        StreamRequest::Health { container, epoch } => {
-            control::health(link, &around, container, epoch).await
-        }
-        StreamRequest::Errand { container, epoch, errand } => {
-            errand::serve(link, &around, container, epoch, errand).await
-        }
-        StreamRequest::HaltedErrand { container, epoch, errand } => {
-            errand::serve_halted(link, &around, container, epoch, errand).await
-        }
-        StreamRequest::Visit { container, datastore, order, errand } => {
-            let visit = Visit { container, datastore, order: *order };
-            errand::visit(link, &around, visit, errand).await
-        }
-        StreamRequest::Exec { container, exec, ask } => {
-            exec::serve(link, &around, execs, container, exec, ask).await
-        }
-        StreamRequest::SaveImages { images } => {
-            images::save(link, &around, images, Form::Unpacked).await
-        }
-        StreamRequest::PullImages(order) => images::pull(link, &around, *order).await,
-        StreamRequest::PushImage(order) => images::push(link, &around, *order).await,
-        StreamRequest::MakeImage(recipe) => images::make(link, &around, *recipe).await,
-        StreamRequest::AskRegistry { repository, wanted, credentials } => {
-            images::ask_registry(link, &around, repository, wanted, credentials).await
-        }
-        StreamRequest::CollectImages { datastore, needed } => {
-            images::collect(link, &around, datastore, needed).await
-        }
-        StreamRequest::BringImage(order) => bring::serve(link, &around, *order).await,
-        StreamRequest::SearchRegistry(order) => images::search(link, &around, order).await,
-        StreamRequest::Volumes { datastore, folder, ask } => {
-            volumes::serve(link, &around, datastore, folder, ask).await
-        }
-        StreamRequest::Backups { store, endpoint } => {
-            volumes::list_backups(link, &around, &store, endpoint).await
-        }
-        StreamRequest::NfsServer(server) => volumes::ask_nfs_server(link, server).await,
-    };
-    if let Err(refusal) = outcome {
-        tracing::info!(kind, %refusal, "stream refused");
-        around.metrics.stream_refused(kind);
-    }
-}
-
-/// As in `metrics::node::STREAM_KINDS`.
-const fn kind(request: &StreamRequest) -> &'static str {
-    match request {
-        StreamRequest::Attach { .. } => "attach",
-        StreamRequest::Logs { .. } => "logs",
-        StreamRequest::LoadImages { .. } => "load",
-        StreamRequest::Signal { .. } => "signal",
-        StreamRequest::Resize { .. } => "resize",
-        StreamRequest::Stats { .. } => "stats",
-        StreamRequest::Exec { .. } => "exec",
-        StreamRequest::Errand { .. }
-        | StreamRequest::HaltedErrand { .. }
-        | StreamRequest::Visit { .. } => "errand",
-        StreamRequest::AwaitFrozen { .. } => "freeze",
-        StreamRequest::Health { .. } => "health",
-        StreamRequest::DiskUse { .. } => "disk_use",
-        StreamRequest::SaveImages { .. } => "save",
-        StreamRequest::PullImages(_) => "pull",
-        StreamRequest::PushImage(_) => "push",
-        StreamRequest::MakeImage(_) => "make",
-        StreamRequest::AskRegistry { .. } | StreamRequest::SearchRegistry(_) => "registry",
-        StreamRequest::CollectImages { .. } => "collect",
-        StreamRequest::BringImage(_) => "bring",
-        StreamRequest::Volumes { .. }
-        | StreamRequest::Backups { .. }
-        | StreamRequest::NfsServer(_) => "volumes",
     }
 }
 
@@ -378,6 +152,14 @@ pub(crate) async fn locate(
     tokio::time::timeout(PATIENCE, waiting).await.unwrap_or(Err(StreamRefusal::NotHere(container)))
 }
 
+/// Waits until the run is another host's; one that is over never is.
+async fn moved(run: Option<&VmHandle>) -> HostId {
+    match run {
+        Some(run) => run.moved().await,
+        None => std::future::pending().await,
+    }
+}
+
 pub(crate) fn reach(
     around: &Surroundings,
     id: DatastoreId,
@@ -414,6 +196,7 @@ async fn close(mut sender: LinkSender, close: Close) {
         Close::End => FromNode::End,
         Close::Failed(reason) => FromNode::Failed(reason),
         Close::RegistryRefused(trouble, reason) => FromNode::RegistryRefused { trouble, reason },
+        Close::Moved(to, offset) => FromNode::Moved { to, offset },
         Close::Gone => return,
     };
     if send(&mut sender, &last).await.is_ok() {

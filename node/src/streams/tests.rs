@@ -2,6 +2,7 @@
 
 mod bring;
 mod exec;
+mod migration;
 mod volume_jobs;
 mod volumes;
 
@@ -11,10 +12,13 @@ use crate::registry::tests::Played;
 use crate::stage::{DEADLINE, Machine, Stage, container};
 use berth_model::assignment::Want;
 use berth_model::registry::{Credentials, SearchOrder};
-use berth_model::stream::{ExecRequest, OutputFrom, OutputStream};
+use berth_model::stream::{
+    ExecRequest, MESSAGE_MAX, OutputFrom, OutputStream, StreamRequest, ToNode,
+};
 use berth_model::{EndpointId, ExecStanding, Fact, HostId};
-use berth_wire::identity::Identity;
+use berth_wire::identity::{Identity, Role};
 use berth_wire::pki::Authority;
+use tokio::net::TcpListener;
 
 struct Host {
     id: HostId,
@@ -62,6 +66,7 @@ impl Host {
             hypervisor: machine.hypervisor.clone(),
             image_tool: "qemu-img".into(),
             backups: vault(&machine),
+            passages: node.passages.clone(),
         };
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         listener.set_nonblocking(true).unwrap();

@@ -1,20 +1,28 @@
-//! The switch's state on disk: the newest configuration, whole or the one before.
+//! The switch's state, and the same on disk: the newest configuration, whole or the one before.
+//!
+//! It is written once it is in use, at most once a second, and not forced to the disk: it must
+//! outlive this process, and no machine outlives the host's power.
 
-use super::Configuration;
-use crate::datastore::{sync_directory, write_durably};
+use super::state::{Change, Configuration, NetworkState};
 use berth_wire::codec;
 use berth_wire::envelope::{self, Format};
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::watch;
 
 const FILE: &str = "network";
 const FORMAT: Format = Format(0x4e03);
-const VERSION: u16 = 1;
+/// Version 1 was that of switches without networks: there is nothing in it.
+const VERSION: u16 = 2;
+/// Between two writes: a state may have megabytes, and changes with each container of a cluster.
+const PERIOD: Duration = Duration::from_secs(1);
 
 pub struct Kept {
     directory: PathBuf,
-    held: Configuration,
+    held: watch::Sender<Configuration>,
 }
 
 impl Kept {
@@ -26,46 +34,60 @@ impl Kept {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Configuration::default(),
             Err(error) => return Err((path, error)),
         };
-        Ok(Kept { directory: directory.to_owned(), held })
+        Ok(Kept { directory: directory.to_owned(), held: watch::Sender::new(held) })
     }
 
-    pub fn held(&self) -> &Configuration {
-        &self.held
+    pub fn held(&self) -> Configuration {
+        self.held.borrow().clone()
     }
 
-    /// Keeps it before it counts; the same again is kept already.
-    pub async fn take(&mut self, configuration: Configuration) -> Result<(), String> {
-        if configuration == self.held {
-            return Ok(());
+    /// An error says why it is refused.
+    pub fn take(&self, change: Change) -> Result<(), String> {
+        let Configuration { generation, state } = self.held();
+        if change.since != generation || change.generation <= generation {
+            let (since, offered, held) = (change.since.0, change.generation.0, generation.0);
+            return Err(format!("generation {offered} follows {since}, and {held} is in use"));
         }
-        let (held, offered) = (self.held.generation.0, configuration.generation.0);
-        if offered <= held {
-            return Err(format!("generation {offered} is not above {held}, which is in use"));
-        }
-        let (directory, kept) = (self.directory.clone(), configuration.clone());
-        let stored = tokio::task::spawn_blocking(move || store(&directory, &kept)).await;
-        match stored {
-            Ok(Ok(())) => {
-                self.held = configuration;
-                Ok(())
+        let generation = change.generation;
+        let mut next = NetworkState::clone(&state);
+        next.change(change);
+        self.held.send_replace(Configuration { generation, state: Arc::new(next) });
+        Ok(())
+    }
+
+    /// Writes what is taken from now on, and ends once it is gone and all is written.
+    pub fn write(&self) -> impl Future<Output = ()> + use<> {
+        let (directory, mut held) = (self.directory.clone(), self.held.subscribe());
+        async move {
+            while held.changed().await.is_ok() {
+                let configuration = held.borrow_and_update().clone();
+                let directory = directory.clone();
+                let stored = tokio::task::spawn_blocking(move || store(&directory, &configuration));
+                let stored = stored.await.unwrap_or_else(|panic| Err(io::Error::other(panic)));
+                if let Err(error) = stored {
+                    tracing::warn!(%error, "a restart of the switch will miss its last state");
+                }
+                // Cut short at the end, when what came meanwhile is written.
+                let mut over = held.clone();
+                drop(tokio::time::timeout(PERIOD, over.wait_for(|_| false)).await);
             }
-            Ok(Err(error)) => Err(format!("state could not be kept: {error}")),
-            Err(panic) => Err(format!("state could not be kept: {panic}")),
         }
     }
 }
 
 fn read(bytes: &[u8]) -> io::Result<Configuration> {
     let invalid = |text: String| io::Error::new(io::ErrorKind::InvalidData, text);
-    let (_, payload) = envelope::open(FORMAT, VERSION..=VERSION, bytes)
-        .map_err(|error| invalid(error.to_string()))?;
+    let (version, payload) =
+        envelope::open(FORMAT, 1..=VERSION, bytes).map_err(|error| invalid(error.to_string()))?;
+    if version == 1 {
+        return Ok(Configuration::default());
+    }
     codec::decode(payload, bytes.len()).map_err(|error| invalid(error.to_string()))
 }
 
 fn store(directory: &Path, configuration: &Configuration) -> io::Result<()> {
     let sealed = envelope::seal(FORMAT, VERSION, &codec::encode(configuration));
     let draft = directory.join(format!("{FILE}.new"));
-    write_durably(&draft, &sealed)?;
-    fs::rename(&draft, directory.join(FILE))?;
-    sync_directory(directory)
+    fs::write(&draft, &sealed)?;
+    fs::rename(&draft, directory.join(FILE))
 }

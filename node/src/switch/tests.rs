@@ -1,71 +1,387 @@
-//! The switch as a whole, against a real socket and a real disk.
+//! The switch as a whole, against real sockets and a real disk.
 
 use super::*;
 use berth_metrics::node::NodeMetrics;
+use berth_model::guest::GuestLease;
+use berth_model::network::{Nic, Rates, mac_of};
+use berth_model::{ContainerId, Generation, NetworkId, Trust};
+use berth_wire::envelope::{self, Format};
 use futures_util::FutureExt as _;
-use tokio::sync::oneshot;
+use std::net::Ipv4Addr;
+use tokio::net::UnixDatagram;
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::task::JoinHandle;
 
 fn options(directory: &Path) -> Options {
-    Options { run_directory: directory.to_owned(), state_directory: directory.to_owned() }
+    Options {
+        run_directory: directory.to_owned(),
+        state_directory: directory.to_owned(),
+        tunnel: None,
+        publish_namespace: None,
+        own_ports: own_ports(),
+        vxlan: None,
+        uplinks: BTreeMap::new(),
+    }
+}
+
+struct Running {
+    stop: oneshot::Sender<()>,
+    switch: JoinHandle<Result<(), SwitchError>>,
+}
+
+impl Running {
+    fn start(directory: &Path) -> Running {
+        let (stop, stopped) = oneshot::channel::<()>();
+        Running { stop, switch: actix_rt::spawn(run(options(directory), stopped.map(drop))) }
+    }
+
+    async fn stop(self) {
+        self.stop.send(()).unwrap();
+        self.switch.await.unwrap().unwrap();
+    }
+}
+
+async fn in_time<T>(waited: impl Future<Output = T>) -> T {
+    tokio::time::timeout(Duration::from_secs(20), waited).await.expect("it comes in time")
 }
 
 async fn connect(directory: &Path) -> ControlLink {
-    let connecting = async {
+    in_time(async {
         loop {
-            match ControlLink::connect(&socket(directory), &control::hello()).await {
+            match ControlLink::connect(&socket(directory), &hello()).await {
                 Ok(link) => return link,
                 Err(_) => tokio::task::yield_now().await,
             }
         }
-    };
-    tokio::time::timeout(Duration::from_secs(20), connecting).await.expect("it listens")
+    })
+    .await
 }
 
-fn configure(generation: u64) -> ToSwitch {
-    ToSwitch::Configure(Configuration {
-        generation: Generation(generation),
-        state: NetworkState {},
-    })
+/// Of a switch that holds nothing but `before`, which has one number less.
+async fn change(
+    link: &mut ControlLink,
+    (generation, before): (u64, NetworkState),
+    state: NetworkState,
+) -> FromSwitch {
+    let held = Configuration { generation: Generation(generation - 1), state: before.into() };
+    let changes = state.changes_since(&held);
+    let [change]: [Change; 1] = changes.try_into().expect("there is one change");
+    link.ask(&ToSwitch::Change(Box::new(change))).await.unwrap()
+}
+
+async fn configure(link: &mut ControlLink, state: NetworkState) {
+    let answer = change(link, (1, NetworkState::default()), state).await;
+    assert!(is_kept(&answer, 1), "{answer:?}");
+}
+
+fn is_kept(answer: &FromSwitch, expected: u64) -> bool {
+    matches!(answer, FromSwitch::Kept { generation, .. } if generation.0 == expected)
+}
+
+/// A machine's end of its cable; its word is the last byte of its address.
+struct Machine {
+    socket: UnixDatagram,
+    number: u8,
+    switch: PathBuf,
+}
+
+impl Machine {
+    fn plug_in(directory: &Path, number: u8) -> Machine {
+        let place = cables(directory);
+        std::fs::create_dir_all(&place).unwrap();
+        let socket = UnixDatagram::bind(place.join(format!("{number}.vm"))).unwrap();
+        Machine { socket, number, switch: place.join(format!("{number}.switch")) }
+    }
+
+    fn frame_to(&self, receiver: u8) -> Vec<u8> {
+        let (from, to) = (address(self.number), address(receiver));
+        let head = [0x45, 0, 0, 20, 0, 0, 0, 0, 64, 17, 0, 0];
+        let packet = [&head[..], &from.octets(), &to.octets()].concat();
+        fabric::framed(&packet, mac_of(from), mac_of(to))
+    }
+
+    async fn send_to(&self, receiver: u8) {
+        let frame = self.frame_to(receiver);
+        in_time(self.socket.send_to(&frame, &self.switch)).await.unwrap();
+    }
+
+    async fn receive(&self) -> Vec<u8> {
+        let mut frame = vec![0; 2000];
+        let length = in_time(self.socket.recv(&mut frame)).await.unwrap();
+        frame.truncate(length);
+        frame
+    }
+}
+
+fn address(number: u8) -> Ipv4Addr {
+    Ipv4Addr::new(10, 0, 0, number)
+}
+
+/// One network with a machine for each number.
+fn plugged(numbers: &[u8]) -> NetworkState {
+    let cable = |number: u8| {
+        let nic = Nic {
+            network: NetworkId::from_bytes([1; 32]),
+            address: address(number),
+            fixed: false,
+            mac: mac_of(address(number)),
+            slot: 0,
+            aliases: vec![],
+            links: vec![],
+            priority: 0,
+            found: None,
+            rates: Rates::default(),
+            trust: None,
+        };
+        let container = ContainerId::from_bytes([number; 32]);
+        (number.to_string(), Cable { container, nics: vec![nic], dns: vec![], ports: vec![] })
+    };
+    NetworkState { cables: numbers.iter().copied().map(cable).collect(), ..Default::default() }
 }
 
 #[actix_rt::test]
-async fn what_was_acknowledged_is_there_after_a_restart_and_older_state_is_refused() {
+async fn what_was_acknowledged_is_there_after_a_restart_and_follows_only_what_is_held() {
     let directory = tempfile::tempdir().unwrap();
-    for (round, generation) in [(0, 3), (1, 4)] {
-        let (stop, stopped) = oneshot::channel::<()>();
-        let running = actix_rt::spawn(run(options(directory.path()), stopped.map(drop)));
+    let states = [plugged(&[]), plugged(&[2]), plugged(&[2, 3])];
+    for (generation, pair) in (1..).zip(states.windows(2)) {
+        let [before, now] = pair else { panic!("there are two") };
+        let running = Running::start(directory.path());
         let mut link = connect(directory.path()).await;
-        let FromSwitch::Holds(held) = link.ask(&ToSwitch::Tell).await.unwrap() else {
-            panic!("it tells what it holds");
-        };
-        assert_eq!(held.generation.0, [0, 3][round]);
-        let kept: FromSwitch = link.ask(&configure(generation)).await.unwrap();
-        assert_eq!(kept, FromSwitch::Kept { generation: Generation(generation) });
-        let again: FromSwitch = link.ask(&configure(generation)).await.unwrap();
-        assert_eq!(again, FromSwitch::Kept { generation: Generation(generation) });
-        let older: FromSwitch = link.ask(&configure(generation - 1)).await.unwrap();
-        assert!(matches!(older, FromSwitch::Refused { .. }), "{older:?}");
-        stop.send(()).unwrap();
-        running.await.unwrap().unwrap();
+        let told: FromSwitch = link.ask(&ToSwitch::Tell).await.unwrap();
+        if *before == NetworkState::default() {
+            assert_eq!(told, FromSwitch::Holds(Generation(0)));
+        } else {
+            let FromSwitch::Told(part) = told else { panic!("it tells what it holds") };
+            let mut held = NetworkState::default();
+            held.change(*part);
+            assert_eq!(held, *before);
+            let end: Option<FromSwitch> = link.receive().await.unwrap();
+            assert_eq!(end, Some(FromSwitch::Holds(Generation(generation - 1))));
+        }
+        for skipped in [1, 2] {
+            let step = (generation + skipped, before.clone());
+            let other = change(&mut link, step, now.clone()).await;
+            assert!(matches!(other, FromSwitch::Refused { .. }), "{other:?}");
+        }
+        let kept = change(&mut link, (generation, before.clone()), now.clone()).await;
+        assert!(is_kept(&kept, generation), "{kept:?}");
+        running.stop().await;
     }
 }
 
 #[actix_rt::test]
-async fn a_node_gives_a_fresh_switch_its_state() {
+async fn a_node_gives_a_switch_its_state_and_learns_what_is_in_use() {
     let directory = tempfile::tempdir().unwrap();
+    std::fs::create_dir_all(cables(directory.path())).unwrap();
     let metrics = NodeMetrics::register(&berth_metrics::Registry::new()).unwrap();
-    let attending = actix_rt::spawn(attend(directory.path().to_owned(), metrics.clone()));
-    let (stop, stopped) = oneshot::channel::<()>();
-    let running = actix_rt::spawn(run(options(directory.path()), stopped.map(drop)));
-    let configured = async {
-        while metrics.switch_generation.get() != 1 {
-            tokio::task::yield_now().await;
+    let (want, wanted) = watch::channel(None);
+    let (seen, mut sight) = watch::channel(Seen::default());
+    let (_, wishes) = mpsc::unbounded_channel();
+    let attending = attend(directory.path().to_owned(), wanted, seen, wishes, metrics.clone());
+    let attending = actix_rt::spawn(attending);
+    let running = Running::start(directory.path());
+    in_time(sight.wait_for(|seen| seen.uses.is_some())).await.unwrap();
+    assert_eq!(metrics.switch_generation.get(), 0, "nobody wanted anything");
+    for (generation, numbers) in [(1, vec![2]), (2, vec![2, 3])] {
+        let state = Arc::new(plugged(&numbers));
+        want.send_replace(Some(Arc::clone(&state)));
+        in_time(sight.wait_for(|seen| seen.uses.as_ref() == Some(&state))).await.unwrap();
+        assert_eq!(metrics.switch_generation.get(), generation);
+    }
+    drop(want);
+    in_time(attending).await.unwrap();
+    running.stop().await;
+}
+
+#[actix_rt::test]
+async fn a_node_asks_for_a_lease_until_the_switch_has_it() {
+    let directory = tempfile::tempdir().unwrap();
+    let listener = control::bind(&socket(directory.path())).await.unwrap();
+    let metrics = NodeMetrics::register(&berth_metrics::Registry::new()).unwrap();
+    let (_want, wanted) = watch::channel(None);
+    let (wish, wishes) = mpsc::unbounded_channel();
+    let seen = watch::Sender::new(Seen::default());
+    let attending = attend(directory.path().to_owned(), wanted, seen, wishes, metrics);
+    let (answer, leased) = oneshot::channel();
+    wish.send(Wish { word: "2".to_owned(), slot: 1, answer }).ok().unwrap();
+    let lease = GuestLease { server: address(1), seconds: 60 };
+    let switch = async {
+        let (stream, _) = listener.accept().await.unwrap();
+        let mut link = ControlLink::open(stream, &hello()).await.unwrap();
+        let mut asked = 0;
+        while let Some(message) = link.receive::<ToSwitch>().await.unwrap() {
+            let answer = match message {
+                ToSwitch::Tell => FromSwitch::Holds(Generation(0)),
+                ToSwitch::Introduce => FromSwitch::Reached(Introduction::default()),
+                ToSwitch::Count | ToSwitch::Change(_) => {
+                    FromSwitch::Kept { generation: Generation(0), counts: Counts::default() }
+                }
+                ToSwitch::Lease { word, slot } => {
+                    assert_eq!((word.as_str(), slot), ("2", 1));
+                    asked += 1;
+                    match asked {
+                        3 => FromSwitch::Leased { address: address(2), lease },
+                        _ => FromSwitch::Refused { reason: "not yet".to_owned() },
+                    }
+                }
+            };
+            link.send(&answer).await.unwrap();
         }
     };
-    tokio::time::timeout(Duration::from_secs(20), configured).await.expect("it is configured");
-    attending.abort();
-    stop.send(()).unwrap();
-    running.await.unwrap().unwrap();
+    tokio::select! {
+        () = attending => panic!("the node attends to its switch"),
+        () = switch => panic!("the node holds its link"),
+        leased = in_time(leased) => assert_eq!(leased, Ok((address(2), lease))),
+    }
+}
+
+#[actix_rt::test]
+async fn a_switch_that_starts_again_serves_the_cables_that_were_there() {
+    let directory = tempfile::tempdir().unwrap();
+    let [one, other] = [2, 3].map(|number| Machine::plug_in(directory.path(), number));
+    for round in 0..2 {
+        let running = Running::start(directory.path());
+        let mut link = connect(directory.path()).await;
+        if round == 0 {
+            configure(&mut link, plugged(&[2, 3])).await;
+        }
+        one.send_to(3).await;
+        assert_eq!(other.receive().await, one.frame_to(3));
+        running.stop().await;
+    }
+}
+
+#[actix_rt::test]
+async fn a_cable_is_its_machines_alone() {
+    let directory = tempfile::tempdir().unwrap();
+    let running = Running::start(directory.path());
+    let [one, mut other, third] =
+        [2, 3, 4].map(|number| Machine::plug_in(directory.path(), number));
+    let mut link = connect(directory.path()).await;
+    configure(&mut link, plugged(&[2, 3, 4])).await;
+    // In the name of the first, and by its cable.
+    (other.number, other.switch) = (one.number, one.switch.clone());
+    other.send_to(4).await;
+    one.send_to(4).await;
+    assert_eq!(third.receive().await, one.frame_to(4));
+    let FromSwitch::Kept { counts, .. } = link.ask(&ToSwitch::Count).await.unwrap() else {
+        panic!("it counts");
+    };
+    assert_eq!((counts.frames["cable"], counts.dropped["unplugged"]), (1, 1));
+    running.stop().await;
+}
+
+#[actix_rt::test]
+async fn a_machine_that_takes_nothing_loses_its_own_frames_alone() {
+    let directory = tempfile::tempdir().unwrap();
+    let running = Running::start(directory.path());
+    let [one, _stuck, third] = [2, 3, 4].map(|number| Machine::plug_in(directory.path(), number));
+    let mut link = connect(directory.path()).await;
+    configure(&mut link, plugged(&[2, 3, 4])).await;
+    for _ in 0..3000 {
+        one.send_to(3).await;
+    }
+    one.send_to(4).await;
+    assert_eq!(third.receive().await, one.frame_to(4));
+    let FromSwitch::Kept { counts, .. } = link.ask(&ToSwitch::Count).await.unwrap() else {
+        panic!("it counts");
+    };
+    assert!(counts.dropped["full"] > 0, "{counts:?}");
+    running.stop().await;
+}
+
+#[actix_rt::test]
+async fn a_nic_that_gets_only_so_much_waits_and_loses_nothing() {
+    let directory = tempfile::tempdir().unwrap();
+    let running = Running::start(directory.path());
+    let [one, other] = [2, 3].map(|number| Machine::plug_in(directory.path(), number));
+    let mut link = connect(directory.path()).await;
+    let mut state = plugged(&[2, 3]);
+    for (word, rates) in
+        [("2", Rates { out: 40_000, into: 0 }), ("3", Rates { out: 0, into: 40_000 })]
+    {
+        state.cables.get_mut(word).unwrap().nics[0].rates = rates;
+    }
+    configure(&mut link, state).await;
+    let sending = async {
+        for _ in 0..100 {
+            one.send_to(3).await;
+        }
+    };
+    let receiving = async {
+        for _ in 0..100 {
+            assert_eq!(other.receive().await, one.frame_to(3));
+        }
+    };
+    tokio::join!(sending, receiving);
+    running.stop().await;
+}
+
+#[actix_rt::test]
+async fn trust_levels_are_enforced_at_both_ends() {
+    let directory = tempfile::tempdir().unwrap();
+    let running = Running::start(directory.path());
+    let [one, closed, third] = [2, 3, 4].map(|number| Machine::plug_in(directory.path(), number));
+    let mut link = connect(directory.path()).await;
+    let mut state = plugged(&[2, 3, 4]);
+    state.cables.get_mut("3").unwrap().nics[0].trust = Some(Trust::Closed);
+    configure(&mut link, state).await;
+    one.send_to(3).await;
+    closed.send_to(4).await;
+    one.send_to(4).await;
+    assert_eq!(third.receive().await, one.frame_to(4));
+    let counts = in_time(async {
+        loop {
+            let answer = link.ask(&ToSwitch::Count).await.unwrap();
+            let FromSwitch::Kept { counts, .. } = answer else { panic!("it counts") };
+            if counts.dropped["trust"] == 2 {
+                return counts;
+            }
+        }
+    });
+    assert_eq!(counts.await.frames["cable"], 1);
+    running.stop().await;
+}
+
+#[test]
+fn other_hosts_must_be_able_to_reach_its_tunnel() {
+    let check = |tunnel: &str| {
+        let tunnel = Some(tunnel.parse().unwrap());
+        let options = Options { tunnel, ..options(Path::new("/run")) };
+        options.validate().map_err(|error| error.to_string())
+    };
+    assert_eq!(check("192.0.2.1:7150"), Ok(()));
+    assert!(check("0.0.0.0:7150").unwrap_err().contains("`tunnel`"));
+    let alone = Options { vxlan: Some(7151), ..options(Path::new("/run")) };
+    assert!(alone.validate().unwrap_err().to_string().contains("`vxlan`"));
+}
+
+#[test]
+fn a_network_of_the_building_is_reached_in_one_way() {
+    let check = |bridge: Option<&str>, tap: Option<&str>| {
+        let named = |name: Option<&str>| name.map(str::to_owned);
+        let uplink = UplinkOptions { bridge: named(bridge), interface: None, tap: named(tap) };
+        let uplinks = [("lan".to_owned(), uplink)].into();
+        Options { uplinks, ..options(Path::new("/run")) }.validate().is_ok()
+    };
+    assert!(check(Some("br0"), None));
+    assert!(check(None, Some("berth-lan")));
+    for (bridge, tap) in
+        [(None, None), (Some("br0"), Some("berth-lan")), (Some("a/b"), None), (Some(""), None)]
+    {
+        assert!(!check(bridge, tap), "{bridge:?} {tap:?}");
+    }
+    assert!(!check(Some("sixteen-letters-"), None));
+}
+
+#[test]
+fn a_state_of_the_first_release_reads_as_none() {
+    let directory = tempfile::tempdir().unwrap();
+    // Generation 3, and a state without fields.
+    let sealed = envelope::seal(Format(0x4e03), 1, &[3]);
+    std::fs::write(directory.path().join("network"), sealed).unwrap();
+    let kept = Kept::load(directory.path()).unwrap();
+    assert_eq!(kept.held(), Configuration::default());
 }
 
 #[test]

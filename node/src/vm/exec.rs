@@ -3,18 +3,22 @@
 //!
 //! Promises: one that nobody reads holds no more than its credit, and holds up no other; what an
 //! agent says beyond that ends the conversation. The end of [`Exec::heard`] without an exit means
-//! that the machine is gone.
+//! that the machine is gone; if it went to another host, the rest is heard there.
 
-use super::guest_link::Request;
+use super::guest_link::{Request, Sure};
+use super::migration::Whereabouts;
 use super::{VmError, VmHandle};
 use berth_model::exec::{FromExec, OUTPUT_WINDOW, ToExec, output_cost};
 use berth_model::guest::{HostToGuest, STDIN_DATA_MAX, STDIN_WINDOW};
+use berth_model::handover::Conversation;
+use berth_model::migration::MigrationNumber;
+use berth_model::{ExecId, ExecStanding, HostId};
 use bytes::Bytes;
 use std::collections::BTreeMap;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{mpsc, oneshot, watch};
 
 /// More than an honest agent can say within its credit.
-pub(super) const SAYINGS: usize = 2 * (OUTPUT_WINDOW / output_cost(0)) as usize;
+const SAYINGS: usize = 2 * (OUTPUT_WINDOW / output_cost(0)) as usize;
 
 /// One process beside the main one, from its start.
 #[derive(Debug)]
@@ -29,6 +33,7 @@ pub struct Exec {
 pub struct ExecHandle {
     number: u32,
     requests: mpsc::Sender<Request>,
+    standing: watch::Receiver<ExecStanding>,
 }
 
 /// Its input.
@@ -47,49 +52,110 @@ pub struct ExecHeard {
     /// Cost of the output that was taken, and the credit that was given.
     taken: u64,
     given: u64,
+    is_cut: bool,
 }
 
 impl VmHandle {
-    /// Starts a process beside the main one, or what the agent does itself: `start` says which.
+    /// Starts what the agent does itself, or a process beside the main one that does not follow the run to another
+    /// host: `start` says which.
     pub async fn exec(&self, start: ToExec) -> Result<Exec, VmError> {
+        self.exec_as(None, start, |_| ()).await
+    }
+
+    /// One that has a name follows. Its handle is `shown` before the agent can hear of it.
+    pub async fn exec_as(
+        &self,
+        name: Option<ExecId>,
+        start: ToExec,
+        shown: impl FnOnce(&ExecHandle),
+    ) -> Result<Exec, VmError> {
         self.runs()?;
-        let handle = ExecHandle { number: rand::random(), requests: self.requests.clone() };
-        let (tell, said) = mpsc::channel(SAYINGS);
-        let (listener, upto) = Listener::new(tell);
-        self.request(Request::Listen { exec: handle.number, listener }).await?;
-        handle.say(start).await?;
-        Ok(Exec {
-            stdin: ExecStdin { handle: handle.clone(), upto, sent: 0 },
-            heard: ExecHeard { handle: handle.clone(), said, taken: 0, given: OUTPUT_WINDOW },
+        let (listener, ends) = Listener::new(rand::random(), name);
+        let exec = Exec::of(ends, &self.requests);
+        shown(&exec.handle);
+        match surely(&self.requests, Sure::Start(listener, start)).await {
+            Ok(()) => Ok(exec),
+            Err(_) => Err(self.why_gone().await),
+        }
+    }
+
+    /// Those that came along in this migration, each from where the host before had heard it. Answered once, and not
+    /// if the run did not come by it.
+    pub async fn arrivals(&self, number: MigrationNumber) -> Option<BTreeMap<ExecId, Exec>> {
+        let arrivals = self.ask(|answer| Request::Arrivals(number, answer)).await.ok()?;
+        let named = |ends: Ends| Some((ends.from.exec?, Exec::of(ends, &self.requests)));
+        Some(arrivals.into_iter().filter_map(named).collect())
+    }
+
+    /// The host that has the run, if that has left without what was done here until now. Waits while its guest is
+    /// halted for a migration.
+    pub async fn left_for(&self) -> Option<HostId> {
+        if self.whereabouts() == Whereabouts::Here {
+            return None;
+        }
+        surely(&self.requests, Sure::Nothing).await.err()?;
+        self.went_to().await
+    }
+}
+
+async fn surely(requests: &mpsc::Sender<Request>, sure: Sure) -> Result<(), VmError> {
+    let (taken, mut was_taken) = oneshot::channel();
+    requests.send(Request::Sure(sure, taken)).await.map_err(|_| VmError::Ended)?;
+    let is_taken = tokio::select! {
+        answer = &mut was_taken => answer.is_ok(),
+        // What is sent just as the link ends may lie there unanswered.
+        () = requests.closed() => was_taken.try_recv().is_ok(),
+    };
+    is_taken.then_some(()).ok_or(VmError::Ended)
+}
+
+impl Exec {
+    fn of(ends: Ends, requests: &mpsc::Sender<Request>) -> Exec {
+        let Ends { from, said, stdin_upto, standing } = ends;
+        let handle = ExecHandle { number: from.number, requests: requests.clone(), standing };
+        let (taken, given) = (from.output_heard, from.output_upto);
+        Exec {
+            stdin: ExecStdin { handle: handle.clone(), upto: stdin_upto, sent: from.stdin_sent },
+            heard: ExecHeard { handle: handle.clone(), said, taken, given, is_cut: false },
             handle,
-        })
+        }
     }
 }
 
 impl ExecHandle {
+    /// It may be lost if the run moves.
     pub async fn say(&self, say: ToExec) -> Result<(), VmError> {
         let message = HostToGuest::Exec { exec: self.number, say };
         self.requests.send(Request::Say(message)).await.map_err(|_| VmError::Ended)
     }
+
+    /// As the agent has said, though its output may not have been read so far.
+    pub fn standing(&self) -> ExecStanding {
+        *self.standing.borrow()
+    }
 }
 
 impl ExecStdin {
-    /// Answers once the bytes are on their way.
-    pub async fn write(&mut self, mut bytes: Bytes) -> Result<(), VmError> {
-        while !bytes.is_empty() {
-            let sent = self.sent;
-            let upto = self.upto.wait_for(|upto| *upto > sent).await;
-            let credit = *upto.map_err(|_| VmError::Ended)? - sent;
-            let most = usize::try_from(credit).unwrap_or(usize::MAX).min(STDIN_DATA_MAX);
-            let piece = bytes.split_to(bytes.len().min(most));
-            self.sent += piece.len() as u64;
-            self.handle.say(ToExec::Stdin(piece.to_vec())).await?;
+    /// Answers once the bytes are on their way, and leaves in `rest` those that are not. A piece waits until there is
+    /// credit for all of it: a part would cost the guest as much, and an agent that has taken half of its window gives
+    /// credit for several.
+    pub async fn write(&mut self, rest: &mut Bytes) -> Result<(), VmError> {
+        while !rest.is_empty() {
+            let count = rest.len().min(STDIN_DATA_MAX);
+            let end = self.sent + count as u64;
+            self.upto.wait_for(|upto| *upto >= end).await.map_err(|_| VmError::Ended)?;
+            self.say(ToExec::Stdin(rest[..count].to_vec())).await?;
+            (self.sent, *rest) = (end, rest.slice(count..));
         }
         Ok(())
     }
 
     pub async fn close(&self) -> Result<(), VmError> {
-        self.handle.say(ToExec::Eof).await
+        self.say(ToExec::Eof).await
+    }
+
+    async fn say(&self, say: ToExec) -> Result<(), VmError> {
+        surely(&self.handle.requests, Sure::Say(self.handle.number, say)).await
     }
 }
 
@@ -101,28 +167,86 @@ impl ExecHeard {
             // Of one that is gone, what it said last is still to be heard.
             let _ = self.handle.say(ToExec::OutputCredit { upto: self.given }).await;
         }
-        let said = self.said.recv().await?;
+        let said = self.said.recv().await;
+        self.is_cut = said.is_none();
+        let said = said?;
         if let FromExec::Output { bytes, .. } = &said {
             self.taken += output_cost(bytes.len());
         }
         Some(said)
+    }
+
+    /// Whether the last that was heard is that the machine is gone.
+    pub fn is_cut(&self) -> bool {
+        self.is_cut
     }
 }
 
 /// Whom the link tells what it hears of one process.
 #[derive(Debug)]
 pub struct Listener {
+    conversation: Conversation,
     said: mpsc::Sender<FromExec>,
     stdin_upto: watch::Sender<u64>,
-    got: u64,
-    credit: u64,
+    standing: watch::Sender<ExecStanding>,
+}
+
+/// Where that comes out.
+#[derive(Debug)]
+pub struct Ends {
+    /// How far it had come before.
+    pub from: Conversation,
+    pub said: mpsc::Receiver<FromExec>,
+    stdin_upto: watch::Receiver<u64>,
+    standing: watch::Receiver<ExecStanding>,
 }
 
 impl Listener {
-    /// With what it may send of stdin.
-    pub fn new(said: mpsc::Sender<FromExec>) -> (Listener, watch::Receiver<u64>) {
-        let (stdin_upto, upto) = watch::channel(STDIN_WINDOW);
-        (Listener { said, stdin_upto, got: 0, credit: OUTPUT_WINDOW }, upto)
+    /// Of one that is not started yet.
+    pub fn new(number: u32, exec: Option<ExecId>) -> (Listener, Ends) {
+        let (stdin_upto, output_upto) = (STDIN_WINDOW, OUTPUT_WINDOW);
+        Listener::of(Conversation { number, exec, stdin_upto, output_upto, ..Default::default() })
+    }
+
+    /// That it has started is said again.
+    pub fn of(conversation: Conversation) -> (Listener, Ends) {
+        let (tell, said) = mpsc::channel(SAYINGS);
+        let (credit, stdin_upto) = watch::channel(conversation.stdin_upto);
+        let (show, standing) = watch::channel(ExecStanding::Starting);
+        let mut listener =
+            Listener { conversation, said: tell, stdin_upto: credit, standing: show };
+        if let Some(pid) = conversation.pid {
+            listener.hear(FromExec::Started { pid });
+        }
+        (listener, Ends { from: conversation, said, stdin_upto, standing })
+    }
+
+    /// Whether there is more to hear.
+    fn hear(&mut self, said: FromExec) -> bool {
+        let conversation = &mut self.conversation;
+        let code = match &said {
+            FromExec::StdinCredit { upto } => {
+                conversation.stdin_upto = *upto;
+                self.stdin_upto.send_replace(*upto);
+                return true;
+            }
+            FromExec::Output { bytes, .. } => {
+                conversation.output_heard += output_cost(bytes.len());
+                None
+            }
+            FromExec::Started { pid } => {
+                conversation.pid = Some(*pid);
+                self.standing.send_replace(ExecStanding::Running { pid: *pid });
+                None
+            }
+            FromExec::StartFailed(failure) => Some(i32::from(failure.code)),
+            FromExec::Exited(cause) => Some(cause.code()),
+        };
+        if let Some(code) = code {
+            self.standing.send_replace(ExecStanding::Ended { code, pid: conversation.pid });
+        }
+        let honest = conversation.output_heard <= conversation.output_upto;
+        honest && self.said.try_send(said).is_ok() && code.is_none()
     }
 }
 
@@ -131,36 +255,32 @@ impl Listener {
 pub struct Listeners(BTreeMap<u32, Listener>);
 
 impl Listeners {
-    pub fn add(&mut self, exec: u32, listener: Listener) {
-        self.0.insert(exec, listener);
+    /// Answers its number.
+    pub fn add(&mut self, listener: Listener) -> u32 {
+        let number = listener.conversation.number;
+        self.0.insert(number, listener);
+        number
     }
 
     /// Notes what is said to the agent.
     pub fn said(&mut self, exec: u32, say: &ToExec) {
-        if let (ToExec::OutputCredit { upto }, Some(listener)) = (say, self.0.get_mut(&exec)) {
-            listener.credit = *upto;
+        let Some(Listener { conversation, .. }) = self.0.get_mut(&exec) else { return };
+        if let ToExec::OutputCredit { upto } = say {
+            conversation.output_upto = *upto;
+        } else if let ToExec::Stdin(bytes) = say {
+            conversation.stdin_sent += bytes.len() as u64;
         }
     }
 
     /// Passes on what the agent said. One that nobody knows was started by an earlier node.
     pub fn hear(&mut self, exec: u32, said: FromExec) {
-        let Some(listener) = self.0.get_mut(&exec) else { return };
-        let last = match &said {
-            FromExec::StdinCredit { upto } => {
-                listener.stdin_upto.send_replace(*upto);
-                return;
-            }
-            FromExec::Output { bytes, .. } => {
-                listener.got += output_cost(bytes.len());
-                false
-            }
-            FromExec::Started { .. } => false,
-            FromExec::StartFailed(_) | FromExec::Exited(_) => true,
-        };
-        let honest = listener.got <= listener.credit;
-        if !honest || listener.said.try_send(said).is_err() || last {
+        if self.0.get_mut(&exec).is_some_and(|listener| !listener.hear(said)) {
             self.0.remove(&exec);
         }
+    }
+
+    pub fn conversations(&self) -> Vec<Conversation> {
+        self.0.values().map(|listener| listener.conversation).collect()
     }
 }
 
@@ -171,13 +291,40 @@ mod tests {
     use berth_model::stream::OutputStream;
 
     fn listener(listeners: &mut Listeners) -> mpsc::Receiver<FromExec> {
-        let (said, heard) = mpsc::channel(SAYINGS);
-        listeners.add(1, Listener::new(said).0);
-        heard
+        let (listener, ends) = Listener::new(1, None);
+        listeners.add(listener);
+        ends.said
     }
 
     fn output(length: usize) -> FromExec {
         FromExec::Output { stream: OutputStream::Stdout, bytes: vec![0; length] }
+    }
+
+    #[tokio::test]
+    async fn stdin_goes_in_whole_pieces_and_waits_for_credit() {
+        let (requests, mut sent) = mpsc::channel(SAYINGS);
+        let (Listener { stdin_upto: credit, .. }, ends) = Listener::new(1, None);
+        let mut stdin = Exec::of(ends, &requests).stdin;
+        let mut bytes = vec![0u8; 10 * STDIN_DATA_MAX].into();
+        let writing = stdin.write(&mut bytes);
+        let hearing = async {
+            for number in 0..10 {
+                if number == STDIN_WINDOW as usize / STDIN_DATA_MAX {
+                    assert!(sent.try_recv().is_err(), "more is sent than there is credit for");
+                    credit.send_replace(2 * STDIN_WINDOW);
+                }
+                let said = sent.recv().await;
+                let Some(Request::Sure(Sure::Say(_, ToExec::Stdin(bytes)), taken)) = said else {
+                    panic!("{said:?}");
+                };
+                assert_eq!(bytes.len(), STDIN_DATA_MAX);
+                taken.send(()).unwrap();
+                // It may send the next.
+                tokio::task::yield_now().await;
+            }
+        };
+        let (written, ()) = tokio::join!(writing, hearing);
+        written.unwrap();
     }
 
     #[test]

@@ -1,9 +1,13 @@
 //! What the agent is told to run, from what was ordered. Pure.
 
 use super::VmSettings;
-use berth_model::Bytes;
+use super::leases::Leases;
 use berth_model::container::{ContainerSpec, NetworkMode};
-use berth_model::guest::{BASE_SERIAL, DELTA_SERIAL, GuestNetwork, GuestSpec, ProcessSpec, Stdio};
+use berth_model::guest::{
+    BASE_SERIAL, DELTA_SERIAL, GuestNetwork, GuestNic, GuestNics, GuestSpec, ProcessSpec, Stdio,
+};
+use berth_model::network::NameServers;
+use berth_model::{Attachments, Bytes, Network};
 use std::net::{IpAddr, Ipv4Addr};
 
 /// Addresses of QEMU's user-mode network, the same in every container VM.
@@ -21,8 +25,9 @@ pub fn guest_spec(settings: &VmSettings, log_limit: Bytes) -> GuestSpec {
         base_serial: BASE_SERIAL.to_owned(),
         delta_serial: DELTA_SERIAL.to_owned(),
         process: process(spec),
-        network: match spec.network {
-            NetworkMode::None => None,
+        network: match &spec.network {
+            // Said apart, for it changes while the container runs.
+            NetworkMode::None | NetworkMode::Attached(_) => None,
             NetworkMode::Egress => Some(network(spec, settings.plan().mac())),
         },
         extra_hosts: spec.extra_hosts.clone(),
@@ -33,6 +38,69 @@ pub fn guest_spec(settings: &VmSettings, log_limit: Bytes) -> GuestSpec {
         health: spec.health.as_deref().cloned(),
         log_credit: log_limit.0,
     }
+}
+
+/// Without NICs that wait for a server to give them an address.
+pub fn guest_nics(spec: &ContainerSpec, attachments: &Attachments, leases: &Leases) -> GuestNics {
+    let way_out = attachments.way_out().map(|nic| nic.network);
+    let attachments = leases.fill(attachments);
+    let usable = attachments.nics.iter().filter(|nic| !leases.lacks(nic));
+    let nics = usable.filter_map(|nic| {
+        let network = nic.found.as_deref()?;
+        let is_way_out = way_out == Some(network.id);
+        Some(GuestNic {
+            slot: nic.slot,
+            mac: nic.mac,
+            address: nic.address,
+            prefix: network.subnet.prefix,
+            mtu: network.mtu,
+            gateway: is_way_out.then_some(network.gateway),
+            address6: network.subnet6.map(|subnet| (subnet.of(nic.address), subnet.prefix)),
+            gateway6: network.subnet6.filter(|_| is_way_out).map(|it| it.of(network.gateway)),
+            lease: leases.of(nic),
+        })
+    });
+    GuestNics {
+        nics: nics.collect(),
+        dns: name_servers(spec, &attachments),
+        dns_search: spec.dns_search.clone(),
+        dns_options: dns_options(spec, &attachments),
+    }
+}
+
+/// Where neighbours have names, each is asked for as it is before search domains are tried, as with
+/// Docker: else their servers decide whether a neighbour is found.
+fn dns_options(spec: &ContainerSpec, attachments: &Attachments) -> Vec<String> {
+    let mut options = spec.confinement().dns_options.clone();
+    let mut networks = attachments.nics.iter().filter_map(|nic| nic.found.as_deref());
+    let has_names = networks.any(|network| network.outer.is_none() && !network.is_default());
+    if has_names && !options.iter().any(|option| option.starts_with("ndots:")) {
+        options.push("ndots:0".to_owned());
+    }
+    options
+}
+
+/// A gateway of ours knows neighbours, and asks whoever is to be asked for names of the outside, but
+/// for those that only the guest reaches. On networks of the building alone there is none.
+fn name_servers(spec: &ContainerSpec, attachments: &Attachments) -> Vec<IpAddr> {
+    let networks = || attachments.nics.iter().filter_map(|nic| nic.found.as_deref());
+    let is_ours = |network: &&Network| network.outer.is_none();
+    let way_out = attachments.way_out().and_then(|nic| nic.found.as_deref());
+    let named = named_servers(spec);
+    if let Some(ours) = way_out.filter(is_ours).or_else(|| networks().find(is_ours)) {
+        let all: Vec<&Network> = networks().collect();
+        let own = NameServers::divide(&named, &all).by_guest;
+        return [IpAddr::V4(ours.gateway)].into_iter().chain(own).collect();
+    }
+    if !named.is_empty() {
+        return named;
+    }
+    networks().filter_map(|network| network.outer.as_ref()).flat_map(|it| it.dns.clone()).collect()
+}
+
+/// What is no address cannot be asked; the API refuses it.
+fn named_servers(spec: &ContainerSpec) -> Vec<IpAddr> {
+    spec.dns.iter().filter_map(|dns| dns.parse().ok()).collect()
 }
 
 fn process(spec: &ContainerSpec) -> ProcessSpec {
@@ -57,8 +125,7 @@ fn process(spec: &ContainerSpec) -> ProcessSpec {
 }
 
 fn network(spec: &ContainerSpec, mac: [u8; 6]) -> GuestNetwork {
-    // What is no address cannot be asked; the API refuses it.
-    let mut dns: Vec<IpAddr> = spec.dns.iter().filter_map(|dns| dns.parse().ok()).collect();
+    let mut dns = named_servers(spec);
     if dns.is_empty() {
         dns.push(DNS.into());
     }

@@ -5,14 +5,16 @@
 //! a run that has not come to its end: the machine runs on and can be adopted.
 
 use super::guest_link::{Request, Stdin};
+use super::migration::{Migration, Whereabouts};
 use super::{VmFacts, VmSettings};
 use crate::hypervisor::{ProcessUsage, RunningVm, VolumeDisk};
 use crate::output::Readers;
 use berth_model::container::StopOrder;
 use berth_model::guest::{HostToGuest, STDIN_DATA_MAX};
 use berth_model::stream::Sample;
-use berth_model::{Fact, HealthReport, Limits, Shares, Timestamp};
+use berth_model::{Attachments, Fact, HealthReport, HostId, Limits, NetworkId, Shares, Timestamp};
 use bytes::Bytes;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
@@ -62,6 +64,8 @@ pub enum VmError {
     NotRunning,
     #[error("container VM has ended")]
     Ended,
+    #[error("container VM has moved to another host meanwhile; try again")]
+    Moved,
     #[error("container VM was started without stdin")]
     NoStdin,
     #[error("guest agent did not answer in time")]
@@ -83,8 +87,13 @@ pub(super) struct Wishes {
     pub shares: Option<Shares>,
     /// As `limits`.
     pub volumes: Option<Vec<VolumeDisk>>,
+    /// As `limits`.
+    pub attachments: Option<Attachments>,
     /// Nothing was said of it yet.
     pub frozen: Option<bool>,
+    pub migration: Option<Migration>,
+    /// Whether the cell has the run on this host, once that has said anything of it.
+    pub is_ours: Option<bool>,
     pub stop: Option<StopOrder>,
     pub kill: bool,
 }
@@ -96,7 +105,10 @@ pub struct VmHandle {
     pub(super) requests: mpsc::Sender<Request>,
     pub(super) stdin: mpsc::Sender<Stdin>,
     pub(super) phase: watch::Receiver<Phase>,
+    pub(super) whereabouts: watch::Receiver<Whereabouts>,
     pub(super) frozen: watch::Receiver<bool>,
+    /// Networks that its guest has NICs on; `None` until it says so to this node.
+    pub(super) attached: watch::Receiver<Option<BTreeSet<NetworkId>>>,
     /// How many have its processes halted, see `halt`.
     pub(super) halts: Arc<AtomicUsize>,
     pub(super) health: watch::Receiver<HealthReport>,
@@ -171,6 +183,57 @@ impl VmHandle {
         });
     }
 
+    /// It is on these networks from now on. Repeating it is harmless.
+    pub fn attach(&self, attachments: &Attachments) {
+        self.wishes.send_if_modified(|wishes| {
+            let ordered = self.settings.order.spec.network.attachments();
+            let known = wishes.attachments.as_ref().or(ordered.filter(|_| !self.adopted));
+            if known == Some(attachments) {
+                return false;
+            }
+            wishes.attachments = Some(attachments.clone());
+            true
+        });
+    }
+
+    /// The migration that is ordered now; any other is given up unless it is decided. Repeating it is harmless.
+    pub fn migrate(&self, migration: Option<Migration>) {
+        self.wishes.send_if_modified(|wishes| {
+            std::mem::replace(&mut wishes.migration, migration) != wishes.migration
+        });
+    }
+
+    /// The cell has the run on this host, or has forgotten that it was to come. Repeating it is harmless.
+    pub fn is_ours(&self, is_ours: bool) {
+        self.wishes.send_if_modified(|wishes| wishes.is_ours.replace(is_ours) != Some(is_ours));
+    }
+
+    pub fn whereabouts(&self) -> Whereabouts {
+        *self.whereabouts.borrow()
+    }
+
+    /// Waits until it is another host's, which may be never.
+    pub async fn moved(&self) -> HostId {
+        match self.once(|whereabouts| matches!(whereabouts, Whereabouts::At(_))).await {
+            Some(to) => to,
+            None => std::future::pending().await,
+        }
+    }
+
+    /// For one who finds its machine gone: the host that has the run, if that is why.
+    pub async fn went_to(&self) -> Option<HostId> {
+        self.once(|whereabouts| *whereabouts != Whereabouts::Open).await
+    }
+
+    async fn once(&self, is_known: impl FnMut(&Whereabouts) -> bool) -> Option<HostId> {
+        let mut whereabouts = self.whereabouts.clone();
+        let known = *whereabouts.wait_for(is_known).await.ok()?;
+        match known {
+            Whereabouts::At(host) => Some(host),
+            Whereabouts::Here | Whereabouts::Open => None,
+        }
+    }
+
     /// Tells the cell something of it.
     pub async fn tell(&self, fact: Fact) {
         if self.facts.send(fact).await.is_err() {
@@ -194,6 +257,17 @@ impl VmHandle {
         }
     }
 
+    /// Waits until its guest has NICs on exactly these networks.
+    pub async fn await_nics(&self, networks: &BTreeSet<NetworkId>) -> Result<(), VmError> {
+        let mut attached = self.attached.clone();
+        let settled = attached.wait_for(|attached| attached.as_ref() == Some(networks));
+        match tokio::time::timeout(ANSWER_LIMIT, settled).await {
+            Ok(Ok(_)) => Ok(()),
+            Ok(Err(_)) => Err(VmError::Ended),
+            Err(_) => Err(VmError::Silent),
+        }
+    }
+
     /// Cuts the power at once.
     pub fn kill(&self) {
         self.wishes.send_modify(|wishes| wishes.kill = true);
@@ -202,7 +276,13 @@ impl VmHandle {
     /// Sends a signal to the container's main process.
     pub async fn signal(&self, number: u8) -> Result<(), VmError> {
         self.runs()?;
-        self.request(Request::Say(HostToGuest::Signal { number })).await
+        self.request(Request::Say(HostToGuest::Signal { number })).await?;
+        if self.whereabouts() != Whereabouts::Here {
+            // Its guest may never hear this host again. The first answer may be to an older question.
+            self.sample().await?;
+            self.sample().await?;
+        }
+        Ok(())
     }
 
     /// Size of the terminal; before the process runs, the size that it will find.
@@ -265,6 +345,9 @@ impl VmHandle {
     }
 
     pub(super) fn runs(&self) -> Result<(), VmError> {
+        if matches!(self.whereabouts(), Whereabouts::At(_)) {
+            return Err(VmError::Moved);
+        }
         match *self.phase.borrow() {
             Phase::Running { .. } => Ok(()),
             Phase::Ending | Phase::Ended => Err(VmError::Ended),
@@ -285,12 +368,19 @@ impl VmHandle {
         self.request(request(answer)).await?;
         match tokio::time::timeout(ANSWER_LIMIT, answered).await {
             Ok(Ok(answer)) => Ok(answer),
-            Ok(Err(_)) => Err(VmError::Ended),
+            Ok(Err(_)) => Err(self.why_gone().await),
             Err(_) => Err(VmError::Silent),
         }
     }
 
     pub(super) async fn request(&self, request: Request) -> Result<(), VmError> {
-        self.requests.send(request).await.map_err(|_| VmError::Ended)
+        match self.requests.send(request).await {
+            Ok(()) => Ok(()),
+            Err(_) => Err(self.why_gone().await),
+        }
+    }
+
+    pub(super) async fn why_gone(&self) -> VmError {
+        self.went_to().await.map_or(VmError::Ended, |_| VmError::Moved)
     }
 }

@@ -16,10 +16,12 @@
 //! | `halt` | processes and volumes that stand still while they are read |
 //! | `entrance` | what hosts tell each other of a disk that both want |
 //! | `guest_spec` | what the agent is told, from what was ordered |
+//! | `leases` | addresses that servers of the building lend |
+//! | `migration` | runs that go on at another host |
 //! | `translation` | what others say, in the words of the lifecycle |
 //! | `records` | what is kept: settings and start in the run directory, the exit beside the container |
 //!
-//! Promises: exactly one terminal fact for each run, told after the machine is gone and the end is
+//! Promises: exactly one terminal fact for each run that stays, told after the machine is gone and the end is
 //! recorded; what runs goes on without this process and is found again by [`adopt`].
 //! Does not: decide what should run, or talk to schedulers.
 
@@ -30,7 +32,9 @@ mod guest_link;
 mod guest_spec;
 mod halt;
 mod handle;
+mod leases;
 pub mod lifecycle;
+pub mod migration;
 mod records;
 mod translation;
 
@@ -38,11 +42,16 @@ pub use entrance::{BEAT, Presence};
 pub use exec::{Exec, ExecHandle, ExecHeard, ExecStdin};
 pub use handle::{Phase, VmError, VmHandle};
 pub use records::{RecordedExit, exit_path, recorded_exit, saved_settings};
+pub(crate) use records::{read_settings, settings_path};
 
 use crate::hypervisor::{Hypervisor, LaunchPlan, VolumeDisk};
+use crate::networks::Networks;
+use actor::Unsettled;
 use berth_metrics::vm::VmMetrics;
-use berth_model::{ContainerId, Epoch, RunOrder};
+use berth_model::{ContainerId, DatastoreId, Epoch, RunOrder};
+use migration::Migration;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -73,10 +82,11 @@ pub struct VmSettings {
 pub fn start(
     settings: VmSettings,
     hypervisor: Arc<dyn Hypervisor>,
+    networks: Networks,
     facts: VmFacts,
     metrics: VmMetrics,
 ) -> VmHandle {
-    actor::spawn(settings, hypervisor, facts, metrics, lifecycle::Event::Begin)
+    actor::spawn(settings, hypervisor, networks, facts, metrics, lifecycle::Event::Begin, None)
 }
 
 /// Takes over whatever an earlier node left of it: running, ended meanwhile, half started, or lost with
@@ -84,10 +94,27 @@ pub fn start(
 pub fn adopt(
     settings: VmSettings,
     hypervisor: Arc<dyn Hypervisor>,
+    networks: Networks,
     facts: VmFacts,
     metrics: VmMetrics,
 ) -> VmHandle {
-    actor::spawn(settings, hypervisor, facts, metrics, lifecycle::Event::Adopt)
+    let begun = records::part(&settings.run_directory).map(Unsettled::Begun);
+    actor::spawn(settings, hypervisor, networks, facts, metrics, lifecycle::Event::Adopt, begun)
+}
+
+/// Takes it over from another host, and tells first whether it did. `bases` says where its image's base disk would be
+/// on each datastore that this host reaches.
+pub fn receive(
+    settings: VmSettings,
+    migration: Migration,
+    bases: BTreeMap<DatastoreId, PathBuf>,
+    hypervisor: Arc<dyn Hypervisor>,
+    networks: Networks,
+    facts: VmFacts,
+    metrics: VmMetrics,
+) -> VmHandle {
+    let ordered = Some(Unsettled::Ordered(migration, bases));
+    actor::spawn(settings, hypervisor, networks, facts, metrics, lifecycle::Event::Adopt, ordered)
 }
 
 impl VmSettings {
@@ -109,7 +136,7 @@ impl VmSettings {
             delta_size: spec.demand.disk,
             log: crate::output::log_path(&self.directory, self.epoch),
             run_directory: self.run_directory.clone(),
-            network: spec.network,
+            network: spec.network.kind(),
             numa: self.order.numa.clone(),
             spec: spec.clone(),
             volumes: self.volumes.clone(),
@@ -119,5 +146,7 @@ impl VmSettings {
 
 #[cfg(test)]
 mod tests;
+#[cfg(test)]
+pub(crate) use records::save_settings;
 #[cfg(test)]
 pub(crate) use tests::scripted;

@@ -3,9 +3,13 @@
 //! ```text
 //! <run>/<id>/<epoch>/settings.json      what to run, before anything is started
 //! <run>/<id>/<epoch>/started.json       when its process started
+//! <run>/<id>/<epoch>/migration.json     this host's part in its last migration, before anything is done for that
+//! <run>/<id>/<epoch>/shape.json         its machine, if that came from another host
+//! <run>/<id>/<epoch>/base               a link to the base disk of that machine
+//! <datastore>/containers/<id>/base.squashfs          that disk, if it came along; until the next run
 //! <datastore>/containers/<id>/exit.<epoch>.json      how it ended, before that is told
 //! ```
-//! The first two vanish with a boot of the machine, as what they tell of does.
+//! Those of the run directory vanish with a boot of the machine, as what they tell of does.
 //!
 //! Promises: files appear whole or not at all; an exit that must outlast a loss of power is on the disk when
 //! [`record_exit`] answers; a
@@ -13,8 +17,10 @@
 
 use super::VmSettings;
 use super::lifecycle::{Kind, Verdict};
+use super::migration::Part;
 use crate::json_file::JsonFormat;
 use berth_model::guest::ExitStatus;
+use berth_model::handover::Shape;
 use berth_model::{ContainerId, Epoch, Exit, Fact, Timestamp};
 use berth_wire::record::{HEADER, Stream};
 use serde::{Deserialize, Serialize};
@@ -24,6 +30,10 @@ use std::path::{Path, PathBuf};
 const FORMAT: JsonFormat = JsonFormat(2);
 const SETTINGS_FILE: &str = "settings.json";
 const STARTED_FILE: &str = "started.json";
+const MIGRATION_FILE: &str = "migration.json";
+const SHAPE_FILE: &str = "shape.json";
+const BASE_LINK: &str = "base";
+pub(super) const BASE_FILE: &str = "base.squashfs";
 
 /// How a run ended, as it is kept beside the container.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -85,7 +95,16 @@ pub async fn saved_settings(run: &Path) -> io::Result<Vec<VmSettings>> {
     .await
 }
 
-pub(super) fn save_settings(settings: &VmSettings) -> io::Result<()> {
+pub(crate) fn settings_path(run_directory: &Path) -> PathBuf {
+    run_directory.join(SETTINGS_FILE)
+}
+
+/// Of one run; `None` before they are saved. Blocks.
+pub(crate) fn read_settings(run_directory: &Path) -> io::Result<Option<VmSettings>> {
+    FORMAT.read(&settings_path(run_directory))
+}
+
+pub(crate) fn save_settings(settings: &VmSettings) -> io::Result<()> {
     std::fs::create_dir_all(&settings.run_directory)?;
     std::fs::create_dir_all(&settings.directory)?;
     if let Some(home) = &settings.visits {
@@ -105,6 +124,44 @@ pub(super) fn started_at(run_directory: &Path) -> Option<Timestamp> {
         None
     });
     started.map(|started| started.started_at)
+}
+
+pub(super) fn save_part(run_directory: &Path, part: &Part) -> io::Result<()> {
+    FORMAT.write(&run_directory.join(MIGRATION_FILE), part, false)
+}
+
+pub(super) fn part(run_directory: &Path) -> Option<Part> {
+    let path = run_directory.join(MIGRATION_FILE);
+    FORMAT.read(&path).unwrap_or_else(|error| {
+        tracing::error!(path = %path.display(), %error, "cannot read of a run's last migration");
+        None
+    })
+}
+
+pub(super) fn save_shape(run_directory: &Path, shape: &Shape) -> io::Result<()> {
+    FORMAT.write(&run_directory.join(SHAPE_FILE), shape, false)
+}
+
+pub(super) fn shape(run_directory: &Path) -> io::Result<Option<Shape>> {
+    FORMAT.read(&run_directory.join(SHAPE_FILE))
+}
+
+pub(super) fn save_base(run_directory: &Path, base: &Path) -> io::Result<()> {
+    std::os::unix::fs::symlink(base, run_directory.join(BASE_LINK))
+}
+
+/// The base disk that its guest has mounted.
+pub(super) fn base(settings: &VmSettings) -> PathBuf {
+    let link = settings.run_directory.join(BASE_LINK);
+    std::fs::read_link(link).unwrap_or_else(|_| settings.base.clone())
+}
+
+/// Of an earlier run, which had brought its own along.
+pub(super) fn forget_base(directory: &Path) -> io::Result<()> {
+    match std::fs::remove_file(directory.join(BASE_FILE)) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+        Ok(()) | Err(_) => Ok(()),
+    }
 }
 
 /// On the disk when it answers, if `durable`.
@@ -149,6 +206,8 @@ pub(super) fn exit_of(status: &ExitStatus) -> Exit {
 
 /// Removes a run directory, and the container's directory above it when that was the last.
 pub(super) fn clean(run_directory: &Path) -> io::Result<()> {
+    // First, for with half of the rest the next node would take the run for another.
+    let _ = std::fs::remove_file(run_directory.join(SETTINGS_FILE));
     match std::fs::remove_dir_all(run_directory) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         Ok(()) | Err(_) => {}

@@ -1,6 +1,7 @@
 //! The actor over the simulated hypervisor, in virtual time.
 
 mod adoption;
+mod networks;
 mod output;
 
 use super::*;
@@ -13,6 +14,7 @@ use berth_model::{
     Bytes, ContainerSpec, DatastoreId, Demand, EndpointId, Fact, Health, HealthCheck, ImageId,
     MilliCpus,
 };
+use std::path::Path;
 use std::time::Duration;
 use tokio::sync::mpsc;
 
@@ -54,6 +56,11 @@ pub(crate) fn scripted(script: &str) -> ContainerSpec {
         log: Default::default(),
         docker_request: String::new(),
     }
+}
+
+/// Of a host without a switch.
+fn networks() -> Networks {
+    Networks::open(Path::new("/nowhere"), true)
 }
 
 const LIMIT: Duration = Duration::from_secs(600);
@@ -117,11 +124,23 @@ impl Bench {
     }
 
     fn start(&self) -> VmHandle {
-        start(self.settings(), self.hypervisor.clone(), self.tell.clone(), self.metrics.clone())
+        start(
+            self.settings(),
+            self.hypervisor.clone(),
+            networks(),
+            self.tell.clone(),
+            self.metrics.clone(),
+        )
     }
 
     fn adopt(&self) -> VmHandle {
-        adopt(self.settings(), self.hypervisor.clone(), self.tell.clone(), self.metrics.clone())
+        adopt(
+            self.settings(),
+            self.hypervisor.clone(),
+            networks(),
+            self.tell.clone(),
+            self.metrics.clone(),
+        )
     }
 
     async fn fact(&mut self) -> Fact {
@@ -142,6 +161,10 @@ impl Bench {
             | Fact::VmFound(_)
             | Fact::VmChecked { .. }
             | Fact::ExecEnded { .. }
+            | Fact::NicLeased { .. }
+            | Fact::VmMoved { .. }
+            | Fact::VmStayed { .. }
+            | Fact::VmMoving { .. }
             | Fact::RollAnswered) => panic!("{fact:?}"),
         }
     }
@@ -155,6 +178,10 @@ impl Bench {
             | Fact::VmFound(_)
             | Fact::VmChecked { .. }
             | Fact::ExecEnded { .. }
+            | Fact::NicLeased { .. }
+            | Fact::VmMoved { .. }
+            | Fact::VmStayed { .. }
+            | Fact::VmMoving { .. }
             | Fact::RollAnswered) => {
                 panic!("{fact:?}")
             }
@@ -225,8 +252,13 @@ async fn a_health_check_is_told_when_it_says_something_new() {
     };
     let health = Some(Box::new(check));
     settings.order.spec = ContainerSpec { health, ..scripted("forever") }.into();
-    let handle =
-        start(settings, bench.hypervisor.clone(), bench.tell.clone(), bench.metrics.clone());
+    let handle = start(
+        settings,
+        bench.hypervisor.clone(),
+        networks(),
+        bench.tell.clone(),
+        bench.metrics.clone(),
+    );
     bench.started().await;
     let fact = bench.fact().await;
     assert!(matches!(fact, Fact::VmChecked { health: Health::Unhealthy, .. }), "{fact:?}");
@@ -463,7 +495,7 @@ async fn what_is_ordered_of_numa_nodes_and_shares_reaches_the_hypervisor() {
     Arc::make_mut(&mut settings.order.spec).demand.shares.cpu = Some(300);
     let run_directory = settings.run_directory.clone();
     let (hypervisor, tell) = (bench.hypervisor.clone(), bench.tell.clone());
-    let _handle = start(settings, hypervisor, tell, bench.metrics.clone());
+    let _handle = start(settings, hypervisor, networks(), tell, bench.metrics.clone());
     assert!(matches!(bench.fact().await, Fact::VmStarted { .. }));
     let plan = bench.hypervisor.plan_in(&run_directory).unwrap();
     assert_eq!(plan.numa, [0, 2]);

@@ -43,13 +43,16 @@ pub(super) fn phase_of(state: &State) -> Phase {
         State::Launching { .. } => Phase::Launching,
         State::Booting => Phase::Booting,
         State::SettingUp { .. } => Phase::SettingUp,
-        State::Running { started_at, .. } => Phase::Running { started_at: *started_at },
+        State::Running { started_at, .. } | State::Sending { started_at, .. } => {
+            Phase::Running { started_at: *started_at }
+        }
         State::Ending { .. }
         | State::Seeking { .. }
         | State::Recording { .. }
         | State::Telling { .. }
-        | State::Cleaning { .. } => Phase::Ending,
-        State::Done { .. } => Phase::Ended,
+        | State::Cleaning { .. }
+        | State::Leaving => Phase::Ending,
+        State::Done { .. } | State::Elsewhere => Phase::Ended,
     }
 }
 

@@ -428,8 +428,9 @@ impl Job<'_> {
 
     async fn clear(&self, datastore: DatastoreId) -> Done {
         let (datastore, directory) = self.place_on(datastore)?;
+        let home = self.volume.datastore().unwrap_or(datastore.id);
         let clear = move || {
-            if moving::is_whole(&directory)? {
+            if moving::is_whole(&directory)? && !super::twins::has_left(&directory, home)? {
                 return Ok(());
             }
             delete(datastore.throw_away(&directory)?)

@@ -3,7 +3,7 @@
 
 use super::*;
 use berth_metrics::clones::CloneMetrics;
-use berth_node::hypervisor::qemu::clones::{Kind, Limits};
+use berth_node::hypervisor::qemu::clones::{Kind, Limits, Uplink};
 
 /// One kind, of which two stand ready.
 pub async fn host() -> Host {
@@ -11,6 +11,10 @@ pub async fn host() -> Host {
 }
 
 pub async fn host_confined_by(confiner: Confiner) -> Host {
+    host_with(Uplink::User, confiner).await
+}
+
+pub async fn host_with(network: Uplink, confiner: Confiner) -> Host {
     let mut counted = None;
     let mut host = Host::with(|options| {
         options.confiner = confiner;
@@ -19,7 +23,7 @@ pub async fn host_confined_by(confiner: Confiner) -> Host {
             vcpus: 1,
             memory: Bytes::mib(128),
             cpu_model: "Nehalem".to_owned(),
-            network: true,
+            network,
         });
         let registry = berth_metrics::Registry::new();
         options.clones.metrics = CloneMetrics::register(&registry).unwrap();
@@ -36,7 +40,7 @@ async fn stocked(hypervisor: &Qemu) {
 }
 
 impl Host {
-    fn counted(&self, series: &str) -> bool {
+    pub fn counted(&self, series: &str) -> bool {
         let text = berth_metrics::exposition::text(&self.registry).unwrap();
         text.lines().any(|line| line == series)
     }
@@ -137,6 +141,19 @@ async fn a_container_that_wants_a_machine_of_its_own_boots_it() {
     Arc::make_mut(&mut settings.order.spec).labels = labels;
     host.output_of(&settings).await;
     assert!(host.counted("berth_node_vm_cold_boots_total{reason=\"asked\"} 1"));
+    host.hypervisor.close().await;
+}
+
+#[actix_rt::test]
+async fn a_machine_boots_where_a_clone_came_to_nothing() {
+    let mut host = host().await;
+    // So a spare fails as late as it can: when it has the container's disks already.
+    for spare in std::fs::read_dir(host.root.path().join("run/spares")).unwrap() {
+        std::fs::remove_file(spare.unwrap().path().join("agent.sock")).unwrap();
+    }
+    let settings = host.settings(1, &["echo", "booted"]);
+    assert_eq!(host.output_of(&settings).await, ["booted"]);
+    assert!(host.counted("berth_node_vm_cold_boots_total{reason=\"failed\"} 1"));
     host.hypervisor.close().await;
 }
 

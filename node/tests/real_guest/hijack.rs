@@ -133,7 +133,7 @@ async fn a_hijacked_hypervisor_has_bounds_and_a_network_only_if_its_guest_has_on
         [(1, NetworkMode::Egress, 0), (2, NetworkMode::None, libc::ENETUNREACH)]
     {
         let mut settings = host.settings_of(container, 1, &["sleep", "1000"]);
-        Arc::make_mut(&mut settings.order.spec).network = network;
+        Arc::make_mut(&mut settings.order.spec).network = network.clone();
         let handle = host.start(&settings);
         host.started().await;
         let pid = hypervisor_of(&settings);

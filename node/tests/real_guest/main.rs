@@ -9,6 +9,8 @@
 mod clones;
 mod hijack;
 mod memory;
+mod migration;
+mod networks;
 mod open_disks;
 mod volumes;
 
@@ -23,6 +25,7 @@ use berth_model::{
 use berth_node::hypervisor::Hypervisor;
 use berth_node::hypervisor::qemu::confinement::{Confiner, Groups, GroupsOptions};
 use berth_node::hypervisor::qemu::{AcceleratorChoice, Qemu, QemuOptions};
+use berth_node::networks::Networks;
 use berth_node::output::{Logs, LogsRequest, Reader};
 use berth_node::vm::{self, VmFacts, VmHandle, VmSettings};
 use std::io::Read as _;
@@ -55,6 +58,7 @@ fn accelerator() -> (AcceleratorChoice, Accelerator) {
 struct Host {
     root: tempfile::TempDir,
     hypervisor: Arc<Qemu>,
+    networks: Networks,
     metrics: VmMetrics,
     registry: berth_metrics::Registry,
     tell: VmFacts,
@@ -77,12 +81,14 @@ impl Host {
         let (choice, accelerator) = accelerator();
         options.accelerator = choice;
         change(&mut options);
+        // As a node does: before machines are made ahead, whose cables it would sweep away.
+        let networks = Networks::open(&root.path().join("run"), true);
         let hypervisor = Qemu::open(options).await.unwrap();
         assert_eq!(hypervisor.accelerator(), accelerator);
         let registry = berth_metrics::Registry::new();
         let (tell, facts) = mpsc::channel(8);
         let metrics = VmMetrics::register(&registry).unwrap();
-        Host { root, hypervisor, metrics, registry, tell, facts }
+        Host { root, hypervisor, networks, metrics, registry, tell, facts }
     }
 
     fn settings(&self, epoch: u64, command: &[&str]) -> VmSettings {
@@ -114,17 +120,25 @@ impl Host {
     }
 
     fn start(&self, settings: &VmSettings) -> VmHandle {
-        let hypervisor = self.hypervisor.clone();
-        vm::start(settings.clone(), hypervisor, self.tell.clone(), self.metrics.clone())
+        let (hypervisor, networks) = (self.hypervisor.clone(), self.networks.clone());
+        vm::start(settings.clone(), hypervisor, networks, self.tell.clone(), self.metrics.clone())
     }
 
     fn adopt(&self, settings: &VmSettings) -> VmHandle {
-        let hypervisor = self.hypervisor.clone();
-        vm::adopt(settings.clone(), hypervisor, self.tell.clone(), self.metrics.clone())
+        let (hypervisor, networks) = (self.hypervisor.clone(), self.networks.clone());
+        vm::adopt(settings.clone(), hypervisor, networks, self.tell.clone(), self.metrics.clone())
     }
 
     async fn fact(&mut self) -> Fact {
-        tokio::time::timeout(LIMIT, self.facts.recv()).await.expect("a fact in time").unwrap()
+        loop {
+            let told = tokio::time::timeout(LIMIT, self.facts.recv()).await;
+            // How many of these come depends on the machine's load.
+            if let Some(fact) = told.expect("a fact in time")
+                && !matches!(fact, Fact::VmMoving { .. })
+            {
+                return fact;
+            }
+        }
     }
 
     async fn started(&mut self) {
@@ -140,6 +154,10 @@ impl Host {
             | Fact::VmFound(_)
             | Fact::VmChecked { .. }
             | Fact::ExecEnded { .. }
+            | Fact::NicLeased { .. }
+            | Fact::VmMoved { .. }
+            | Fact::VmStayed { .. }
+            | Fact::VmMoving { .. }
             | Fact::RollAnswered) => panic!("{fact:?}"),
         };
         let mut phase = handle.phase();

@@ -16,12 +16,26 @@ async fn given_back(is_free: impl Fn() -> bool) {
 
 #[actix_rt::test]
 async fn memory_that_a_guest_frees_returns_to_its_host() {
-    let mut host = Host::new().await;
-    let script = "head -c 100m /dev/zero > /dev/shm/file; echo full; read line; rm /dev/shm/file; \
-                  echo empty; read line";
-    let mut settings = host.settings(1, &["sh", "-c", script]);
+    check_that_it_returns(&mut Host::new().await, Bytes::mib(256), 100).await;
+}
+
+#[actix_rt::test]
+async fn memory_that_a_clone_frees_returns_to_its_host() {
+    let mut host = clones::host().await;
+    check_that_it_returns(&mut host, Bytes::mib(56), 40).await;
+    assert!(host.counted("berth_node_vm_boots_total{boot=\"spare\"} 1"));
+    host.hypervisor.close().await;
+}
+
+/// A container with this limit takes so many MiB and frees them.
+async fn check_that_it_returns(host: &mut Host, limit: Bytes, mib: u64) {
+    let script = format!(
+        "head -c {mib}m /dev/zero > /dev/shm/file; echo full; read line; rm /dev/shm/file; \
+         echo empty; read line"
+    );
+    let mut settings = host.settings(1, &["sh", "-c", &script]);
     let spec = Arc::make_mut(&mut settings.order.spec);
-    spec.demand.memory = Bytes::mib(256);
+    spec.demand.memory = limit;
     spec.shm_size = Bytes::mib(128);
     let handle = host.start(&settings);
     host.started().await;
@@ -30,7 +44,9 @@ async fn memory_that_a_guest_frees_returns_to_its_host() {
     let full = handle.usage().unwrap().resident;
     handle.write_stdin("on\n".into()).await.unwrap();
     hear(&mut reader, OutputStream::Stdout, "empty\n").await;
-    given_back(|| full.saturating_sub(handle.usage().unwrap().resident) >= Bytes::mib(80)).await;
+    // Only whole blocks are named to the host.
+    let most = Bytes::mib(mib - 20);
+    given_back(|| full.saturating_sub(handle.usage().unwrap().resident) >= most).await;
     handle.write_stdin("end\n".into()).await.unwrap();
     assert_eq!(host.ended(&handle).await.code, 0);
 }

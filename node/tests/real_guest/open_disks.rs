@@ -248,7 +248,12 @@ async fn a_machine_goes_on_with_the_copy_of_a_disk_or_without_it() {
     let mut moved = writer.disk.clone();
     moved.directory = elsewhere;
     for with_copy in [false, true] {
-        open.mirror(&moved.path(), &|_, _| {}).await.unwrap();
+        let told = std::sync::Mutex::new((Bytes::ZERO, Bytes::ZERO));
+        let tell = |done: Bytes, all: Bytes| *told.lock().unwrap() = (done, all);
+        open.mirror(&moved.path(), &tell).await.unwrap();
+        // They need not be equal, for the guest goes on writing.
+        let (done, all) = *told.lock().unwrap();
+        assert!(done > Bytes::ZERO && all > Bytes::ZERO, "{done:?} of {all:?}");
         writer.check_cache(&moved);
         writer.goes_on().await;
         open.halt().await.unwrap();

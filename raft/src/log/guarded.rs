@@ -8,7 +8,8 @@
 //! Promises: nothing is cut off that is known to have been synced; opening the log fails instead, and
 //! the files stay as they are. After the first failed sync nothing is written any more, for nobody
 //! knows what the disk holds then: raft-engine is told that all went well, and [`Guarded::ended`]
-//! tells the rest. What the next process reads is on the disk before it reads it.
+//! tells the rest. What the next process reads is on the disk before it reads it, and the head of a
+//! file before its first batch is begun.
 
 use std::fs;
 use std::io::{self, Read, Seek, SeekFrom, Write};
@@ -142,7 +143,7 @@ impl<F: FileSystem> FileSystem for Guarded<F> {
 
     fn new_writer(&self, handle: Arc<Self::Handle>) -> io::Result<Self::Writer> {
         let writer = self.files.new_writer(handle.file.clone())?;
-        Ok(GuardedWriter { writer, watch: handle.watch.clone() })
+        Ok(GuardedWriter { writer, handle })
     }
 }
 
@@ -208,6 +209,12 @@ impl<F: FileSystem> GuardedFile<F> {
         }
         self.files.new_writer(self.file.clone())?.write_all(&bytes)?;
         self.file.sync()
+    }
+
+    /// Before the log is open, raft-engine writes nothing into such a file but the head of one that is
+    /// new or whose head was torn. Unlike those that follow, it does not sync that one.
+    fn gets_head(&self) -> bool {
+        self.is_appended() && !self.watch.is_read.load(Ordering::Acquire)
     }
 
     /// Whether it holds batches as they came, not what was rewritten of older ones.
@@ -298,12 +305,18 @@ impl<F: FileSystem> Seek for GuardedReader<F> {
 
 pub(super) struct GuardedWriter<F: FileSystem> {
     writer: F::Writer,
-    watch: Arc<Watch>,
+    handle: Arc<GuardedFile<F>>,
 }
 
 impl<F: FileSystem> Write for GuardedWriter<F> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.watch.write(bytes.len(), || self.writer.write(bytes))
+        self.handle.watch.write(bytes.len(), || {
+            let written = self.writer.write(bytes)?;
+            if self.handle.gets_head() {
+                self.handle.file.sync()?;
+            }
+            Ok(written)
+        })
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -319,10 +332,10 @@ impl<F: FileSystem> Seek for GuardedWriter<F> {
 
 impl<F: FileSystem> WriteExt for GuardedWriter<F> {
     fn truncate(&mut self, offset: usize) -> io::Result<()> {
-        self.watch.write((), || self.writer.truncate(offset))
+        self.handle.watch.write((), || self.writer.truncate(offset))
     }
 
     fn allocate(&mut self, offset: usize, size: usize) -> io::Result<()> {
-        self.watch.write((), || self.writer.allocate(offset, size))
+        self.handle.watch.write((), || self.writer.allocate(offset, size))
     }
 }

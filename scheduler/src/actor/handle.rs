@@ -12,6 +12,7 @@ use super::reader::Reader;
 use super::start::Running;
 use super::watching::Fleets;
 use crate::fleet::{self, Fleet, format};
+use crate::mobility::{self, Advice, DrainStatus, Usage};
 use crate::placement::{self, Ask, Guides};
 use crate::planner::placing::PlaceAnswer;
 use crate::whatif::{self, Question};
@@ -19,13 +20,14 @@ use berth_metrics::scheduler::SchedulerMetrics;
 use berth_model::change::Change;
 use berth_model::command::{Command, CommandBody, Condition, Principal};
 use berth_model::{
-    CellId, EndpointId, Explanation, IdempotencyKey, Place, Rejection, RequestId, Revision,
-    Timestamp,
+    CellId, ClusterId, EndpointId, Explanation, HostId, IdempotencyKey, Place, Rejection,
+    RequestId, Revision, Timestamp,
 };
 use berth_raft::{ProposeError, ReplicaHandle, Urgency};
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
+use tokio::sync::watch;
 
 /// One wish of one client.
 #[derive(Clone, Debug)]
@@ -118,6 +120,7 @@ struct Shared {
     published: Published,
     reader: Reader,
     placers: Placers,
+    usage: watch::Receiver<Usage>,
     metrics: SchedulerMetrics,
     nodes_address: SocketAddr,
     /// Taken at shutdown.
@@ -131,6 +134,7 @@ pub(super) struct Parts {
     pub published: Published,
     pub reader: Reader,
     pub placers: Placers,
+    pub usage: watch::Receiver<Usage>,
     pub metrics: SchedulerMetrics,
     pub nodes_address: SocketAddr,
     pub running: Running,
@@ -151,6 +155,7 @@ impl Scheduler {
             published: parts.published,
             reader: parts.reader,
             placers: parts.placers,
+            usage: parts.usage,
             metrics: parts.metrics,
             nodes_address: parts.nodes_address,
             running: Mutex::new(Some(parts.running)),
@@ -330,6 +335,26 @@ impl Scheduler {
         answering.await.map_err(|_| ReadError::Stopped)
     }
 
+    /// What should move in a cluster, in the same way. Only the leader has measurements: another replica advises by
+    /// reservations, and says so.
+    pub async fn advice(&self, cluster: ClusterId) -> Result<Option<Advice>, ReadError> {
+        let fleet = Arc::clone(&self.shared.published.fleet.borrow());
+        let (usage, now) = (self.shared.usage.borrow().clone(), clock::wall().max(fleet.time()));
+        let advising = move || mobility::advise(&fleet, &usage, cluster, now);
+        tokio::task::spawn_blocking(advising).await.map_err(|_| ReadError::Stopped)
+    }
+
+    /// What is left on a host of a fleet that was read, and what holds each; computed beside everything else.
+    pub async fn drain_status(
+        &self,
+        fleet: Arc<Fleet>,
+        host: HostId,
+    ) -> Result<Option<DrainStatus>, ReadError> {
+        let now = clock::wall().max(fleet.time());
+        let looking = move || mobility::drain_status(&fleet, host, now);
+        tokio::task::spawn_blocking(looking).await.map_err(|_| ReadError::Stopped)
+    }
+
     /// Role, term, leader and indexes of this replica.
     pub fn replica(&self) -> berth_raft::Status {
         self.shared.replica.status().borrow().clone()
@@ -394,6 +419,7 @@ impl Scheduler {
             reader: Reader::new(replica.clone(), published.clone()),
             published,
             placers: Placers::new(1, 1).0,
+            usage: self.shared.usage.clone(),
             metrics: metrics.clone(),
             nodes_address: *nodes_address,
             running: Mutex::new(None),

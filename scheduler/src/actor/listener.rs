@@ -95,6 +95,8 @@ async fn welcome(tcp: std::net::TcpStream, door: &Door) -> Result<(), Turned> {
             | FromNode::Facts(_)
             | FromNode::Report(_)
             | FromNode::Obeyed { .. }
+            | FromNode::Sightings(_)
+            | FromNode::Usage(_)
             | FromNode::WholeWanted { .. },
         ) => Err(Turned::NotARegistration),
         None => Err(Turned::ClosedEarly),

@@ -4,6 +4,7 @@
 //!  replica thread: machine ── Arc<Fleet>, Reign ─┬─► planner ── Place ──────────► proposer ─► replica
 //!                                                ├─► dispatcher ─► node_session ── Observe ─┘
 //!                                                ├─► placer ── Reserve ───────► proposer ─► replica
+//!                                                ├─► mover ── Migrate ────────► proposer ─► replica
 //!                                                ├─► bootstrap (once in a cell's life)
 //!                                                └─► handle: submit, place, read, watch, what_if
 //! ```
@@ -18,10 +19,12 @@ mod clock;
 mod datastores;
 mod disk_space;
 mod dispatcher;
+mod fence_command;
 pub mod handle;
 mod listener;
 pub mod machine;
 mod mailbox;
+mod mover;
 mod node_session;
 pub mod placer;
 mod planner;

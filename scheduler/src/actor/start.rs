@@ -5,6 +5,7 @@ use super::dispatcher::{Dispatcher, Dissolve};
 use super::handle::{Parts, Scheduler};
 use super::listener::{self, Door};
 use super::machine::SchedulerMachine;
+use super::mover::MoverLoop;
 use super::node_session::Surroundings;
 use super::placer::{Around, Placer, Placers};
 use super::planner::PlannerActor;
@@ -121,6 +122,16 @@ pub async fn start(
         arbiters.push(placing);
     }
 
+    let (mover, measured, usage) = MoverLoop::new(
+        id,
+        published.clone(),
+        proposer.with_origin("planner"),
+        metrics.migrations.clone(),
+    );
+    let moving = Arbiter::new();
+    moving.spawn(mover.run());
+    arbiters.push(moving);
+
     let dispatching = Arbiter::new();
     let dispatcher = Dispatcher::new(
         id,
@@ -128,6 +139,7 @@ pub async fn start(
         proposer.clone(),
         metrics.clone(),
         options.silent_after,
+        options.fence_commands,
     );
     let dispatcher = Dispatcher::start_in_arbiter(&dispatching.handle(), |_| dispatcher);
 
@@ -137,6 +149,7 @@ pub async fn start(
         proposer: proposer.clone(),
         metrics: metrics.clone(),
         dispatcher: dispatcher.clone(),
+        measured,
         silent_after: options.silent_after,
     };
     let door = Door { tls: tls.clone(), around };
@@ -181,7 +194,7 @@ pub async fn start(
     arbiters.extend(sessions);
     let running = Running { dispatcher, tasks, arbiters };
     let parts =
-        Parts { cell, replica, published, reader, placers, metrics, nodes_address, running };
+        Parts { cell, replica, published, reader, placers, usage, metrics, nodes_address, running };
     Ok(Scheduler::new(parts))
 }
 

@@ -43,9 +43,22 @@ pub struct Weights {
 
 impl Weights {
     pub fn of(state: &State<'_>) -> Weights {
+        Weights::at_least(state, 1)
+    }
+
+    /// Where one dimension is nearly even, its derivative makes any move look ruinous, whatever that
+    /// gains in the other. These take it for a quarter as uneven as the other; `None` if it is.
+    fn tempered(state: &State<'_>) -> Option<Weights> {
+        let hosts = state.count().max(1);
+        let (cpu, memory) = (state.cpu.spread(hosts), state.memory.spread(hosts));
+        let least = cpu.max(memory) / 4;
+        (cpu.min(memory) < least).then(|| Weights::at_least(state, least))
+    }
+
+    fn at_least(state: &State<'_>, least: u64) -> Weights {
         let hosts = state.count().max(1);
         let weight =
-            |spread: u64| (i128::from(hosts) << WEIGHT_BITS) / i128::from(2 * spread.max(1));
+            |spread: u64| (i128::from(hosts) << WEIGHT_BITS) / i128::from(2 * spread.max(least));
         Weights {
             cpu: weight(state.cpu.spread(hosts)),
             memory: weight(state.memory.spread(hosts)),
@@ -115,7 +128,16 @@ impl<'a> Search<'a> {
         state: &State<'_>,
         allowed: &impl Fn(usize, usize, &[usize]) -> bool,
     ) -> Option<Found> {
-        let weights = Weights::of(state);
+        let best_by = |weights: Weights| self.best_by(state, weights, allowed);
+        best_by(Weights::of(state)).or_else(|| best_by(Weights::tempered(state)?))
+    }
+
+    fn best_by(
+        &self,
+        state: &State<'_>,
+        weights: Weights,
+        allowed: &impl Fn(usize, usize, &[usize]) -> bool,
+    ) -> Option<Found> {
         let idlest: Vec<[Shares; 1]> =
             self.kinds.iter().map(|(_, hosts)| [idlest(state, hosts)]).collect();
         let skylines: Vec<Vec<Shares>> =

@@ -18,6 +18,7 @@ impl Fleet {
     /// Only of a run that goes on and is not being stopped; it ends with that run.
     pub(super) fn pause_container(&mut self, at: At, id: ContainerId, paused: bool) -> Answer {
         let vm = self.touchable(at, id)?;
+        self.check_at_rest(vm, "be paused or unpaused")?;
         match &vm.state {
             VmState::Running { stop: None, .. } => {}
             VmState::Removing { .. } => return Err(Rejection::BeingRemoved(id)),
@@ -104,18 +105,21 @@ impl Fleet {
     }
 
     /// What runs keeps its machine, so that its new limits must fit into that; what does not run may
-    /// have any that a new one could have.
+    /// have any that a new one could have. `docker_request: None` leaves that as it is.
     pub(super) fn update_container(
         &mut self,
         at: At,
         id: ContainerId,
         update: &ContainerUpdate,
+        docker_request: Option<String>,
     ) -> Answer {
         let vm = self.touchable(at, id)?;
         if matches!(vm.state, VmState::Removing { .. }) {
             return Err(Rejection::BeingRemoved(id));
         }
-        let spec = updated(&vm.spec, update);
+        self.check_at_rest(vm, "be updated")?;
+        let mut spec = updated(&vm.spec, update);
+        spec.docker_request = docker_request.unwrap_or(spec.docker_request);
         if spec == *vm.spec {
             return Ok(Change::Nothing);
         }
@@ -310,6 +314,22 @@ mod tests {
         update(&mut cell, shares).unwrap();
         assert_eq!(cell.fleet.container(vm_id(1)).unwrap().spec.demand.shares.cpu, Some(50));
         assert_eq!(cell.fleet.hosts_changed_since(since).count(), 1, "its node is told");
+    }
+
+    #[test]
+    fn what_an_update_asked_for_is_kept_though_nothing_else_changes() {
+        let mut cell = Cell::shared(1);
+        cell.run(1, 1);
+        let ask = || CommandBody::SetUpContainer {
+            id: vm_id(1),
+            update: Box::default(),
+            docker_request: "{}".to_owned(),
+        };
+        assert!(matches!(cell.apply(ask()), Err(Rejection::LevelTooLow { .. })));
+        cell.raise_level(FeatureLevel::UPDATES_SHOWN);
+        cell.apply(ask()).unwrap();
+        assert_eq!(cell.fleet.container(vm_id(1)).unwrap().spec.docker_request, "{}");
+        assert_eq!(cell.apply(ask()), Ok(Change::Nothing));
     }
 
     #[test]

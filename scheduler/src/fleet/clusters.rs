@@ -54,18 +54,28 @@ impl Fleet {
         Ok(Change::EndpointCreated { endpoint: id })
     }
 
-    /// What is placed against the new policy stays; nothing new is.
-    pub(super) fn set_policy(&mut self, at: At, id: ClusterId, policy: ClusterPolicy) -> Answer {
+    /// What is placed against the new policy stays; nothing new is. `None` leaves it to the hosts that did
+    /// so to serve published ports.
+    pub(super) fn set_policy(
+        &mut self,
+        at: At,
+        id: ClusterId,
+        policy: ClusterPolicy,
+        ports_where_it_runs: Option<bool>,
+    ) -> Answer {
         let Some(before) = self.clusters.get(&id).cloned() else {
             return Err(Rejection::NoSuchCluster(id.to_string()));
         };
-        if before.policy == policy {
-            return Ok(Change::Nothing);
-        }
-        self.check_policy_of(id, &policy)?;
         let mut cluster = Cluster::clone(&before);
         let models_differ = cluster.policy.cpu_model != policy.cpu_model;
         cluster.policy = policy;
+        if let Some(where_it_runs) = ports_where_it_runs {
+            cluster.serve_ports_where_it_runs(where_it_runs);
+        }
+        if cluster == *before {
+            return Ok(Change::Nothing);
+        }
+        self.check_policy_of(id, &cluster.policy)?;
         cluster.meta.modified = at.index;
         self.put_cluster(cluster);
         let hosts: Vec<HostId> = self.levels.hosts_of(id).collect();
@@ -94,6 +104,7 @@ impl Fleet {
         self.hash.take(hash::cluster(&cluster));
         self.clusters.remove(&id);
         self.indexes.loads.remove(&id);
+        self.forget_availability(id);
         self.put_promise(id, None);
         self.topology_changed();
         self.tell_all(at, Subject::Cluster(id), What::Removed);
@@ -140,6 +151,7 @@ impl Fleet {
         self.tokens.forget_endpoint(id);
         self.forget_volume_stores(id);
         self.forget_volume_schedules(id);
+        self.forget_networks(at, id);
         self.tell(at, id, Subject::Endpoint(id), What::Removed);
         Ok(Change::EndpointRemoved { endpoint: id })
     }
@@ -151,6 +163,11 @@ impl Fleet {
             .or_else(|| {
                 let volume = self.volumes().find(|volume| volume.endpoint() == id);
                 volume.map(|volume| format!("volume {}", volume.name))
+            })
+            .or_else(|| {
+                // The default one was made by itself, and goes so.
+                let network = self.networks_of(id).find(|network| !network.is_default());
+                network.map(|network| format!("network {}", network.name))
             })
             .or_else(|| self.reservations_of(id).next().map(|held| held.id.to_string()))
             .or_else(|| self.images_of(id).next().map(|image| format!("image {}", image.id)))

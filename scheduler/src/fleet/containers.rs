@@ -6,6 +6,8 @@
 use super::bootstrap::id_taken;
 use super::names::check_name;
 use super::{At, Fleet};
+use berth_model::FeatureLevel;
+use berth_model::availability::Care;
 use berth_model::change::{Answer, Change};
 use berth_model::command::NewContainer;
 use berth_model::container::{BOOT_LABEL, COLD_BOOT, Ended, StopOrder};
@@ -38,6 +40,9 @@ impl Fleet {
             return Err(Rejection::NoSuchImage(new.spec.image));
         }
         self.check_container_demand(&new.spec.demand)?;
+        if self.feature_level >= FeatureLevel::AVAILABILITY {
+            Care::read(&new.spec)?;
+        }
         let mut spec = new.spec;
         if self.endpoint(endpoint).is_some_and(Endpoint::boots_cold) {
             spec.labels.insert(BOOT_LABEL.to_owned(), COLD_BOOT.to_owned());
@@ -54,6 +59,7 @@ impl Fleet {
             }
         }
         self.ask_for_volumes(endpoint, &mut spec)?;
+        self.attach(new.id, endpoint, &mut spec)?;
         self.names.containers.insert((endpoint, new.name.clone()), new.id);
         let vm = ContainerVm {
             id: new.id,
@@ -72,6 +78,7 @@ impl Fleet {
             health: None,
             comes_back: false,
             ended_before: None,
+            failed_on: Box::default(),
             meta: at.meta(endpoint, new.labels),
         };
         self.add_container(at, vm);
@@ -114,9 +121,11 @@ impl Fleet {
             }),
         };
         self.check_volumes(vm)?;
+        self.take_ports(at, id)?;
         self.change_container(at, id, |vm| {
             vm.state = VmState::Waiting { refused: None, ended };
             vm.restarts = Restarts::default();
+            vm.failed_on = Box::default();
         });
         Ok(Change::ContainerChanged { container: id })
     }
@@ -130,6 +139,8 @@ impl Fleet {
         let vm = self.touchable(at, id)?;
         let order = order.unwrap_or_else(|| own_stop(vm));
         check_signal(order.signal)?;
+        self.unfreeze(id);
+        let vm = self.touchable(at, id)?;
         let comes_back = vm.displaced || vm.comes_back;
         let mut state = vm.state.clone();
         match &mut state {

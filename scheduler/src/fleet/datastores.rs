@@ -9,6 +9,7 @@ use super::names::{check_name, taken};
 use super::removal::is_connected;
 use super::volume_jobs::called;
 use super::{At, Fleet, hash};
+use berth_model::availability::Locks;
 use berth_model::change::{Answer, Change};
 use berth_model::event::{Subject, What};
 use berth_model::host::DatastoreFacts;
@@ -40,8 +41,8 @@ impl Fleet {
         troubles
     }
 
-    /// What an operator should see to: hosts that cannot use it or find it slow, little space, or more
-    /// promised than may be.
+    /// What an operator should see to: hosts that cannot use it or find it slow, locks that do not hold,
+    /// little space, or more promised than may be.
     pub fn datastore_alarm(
         &self,
         datastore: &Datastore,
@@ -52,8 +53,27 @@ impl Fleet {
             let found = found.map_or_else(String::new, |found| format!(": {found}"));
             return Some(format!("no host reaches it{found}"));
         }
-        let alarms: Vec<String> = found.into_iter().chain(self.space_alarm(datastore)).collect();
+        let is_broken = self.locks_of(datastore).are_broken();
+        let locks = is_broken.then(|| "its locks do not hold across hosts".to_owned());
+        let alarms: Vec<String> =
+            [found, locks, self.space_alarm(datastore)].into_iter().flatten().collect();
         (!alarms.is_empty()).then(|| alarms.join("; "))
+    }
+
+    /// The worst that connected hosts have found.
+    pub fn locks_of(&self, datastore: &Datastore) -> Locks {
+        let hosts = datastore.hosts.iter().filter_map(|id| self.host(*id));
+        let heard = hosts.filter(|host| is_connected(&host.state));
+        let found = heard.map(|host| Locks::told(&host.facts.labels, &datastore.name));
+        found.fold(Locks::default(), Locks::and)
+    }
+
+    /// Seconds from the loss of a host until its disks there can be opened elsewhere, as far as that is known.
+    /// `None` where there is no other host.
+    pub fn recovery_on(&self, datastore: &Datastore, locks: Locks) -> Option<u32> {
+        let hosts = datastore.hosts.iter().filter_map(|id| self.host(*id));
+        let leases = hosts.map(|host| self.availability_policy(host.cluster).lease_seconds);
+        leases.chain(locks.retention_seconds).max().filter(|_| datastore.hosts.len() > 1)
     }
 
     fn space_alarm(&self, datastore: &Datastore) -> Option<String> {

@@ -87,6 +87,16 @@ pub(super) fn code(what: What) -> u64 {
         What::HostSilent => 8,
         What::MaintenanceBegan => 9,
         What::MaintenanceEnded => 10,
+        What::HostFound(finding) => 0x200 | finding as u64,
+        What::HostFenced => 11,
+        What::Lost => 12,
+        What::DeltaReplaced => 13,
+        What::BrakeEngaged => 14,
+        What::BrakeReleased => 15,
+        What::MigrationBegan => 32,
+        What::Migrated => 33,
+        What::MigrationFailed => 34,
+        What::DrainBegan => 35,
     }
 }
 

@@ -38,7 +38,7 @@ impl Fleet {
         Err(Rejection::LevelTooLow { needed, level: self.feature_level })
     }
 
-    pub(super) fn raise_level(&mut self, _: At, to: FeatureLevel, replicas: &[u64]) -> Answer {
+    pub(super) fn raise_level(&mut self, at: At, to: FeatureLevel, replicas: &[u64]) -> Answer {
         if to <= self.feature_level {
             return Ok(Change::Nothing);
         }
@@ -47,6 +47,7 @@ impl Fleet {
             return Err(Rejection::LevelTooLow { needed: to, level: self.feature_level });
         }
         self.feature_level = to;
+        self.open_missing_incidents(at);
         Ok(Change::LevelRaised { to })
     }
 }

@@ -8,10 +8,11 @@ use super::events::Compacted;
 use super::hash::{self, Sum};
 use super::{At, Fleet};
 use berth_model::{
-    ContainerId, ContainerVm, Deed, EndpointId, Epoch, Exit, Happening, Health, Named, Timestamp,
-    Told, VmState,
+    ContainerId, ContainerVm, Deed, EndpointId, Epoch, Exit, Happening, Health, Named, NetworkId,
+    Timestamp, Told, VmState,
 };
 use imbl::Vector;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 pub(super) const HAPPENINGS_MAX: usize = 8192;
@@ -110,6 +111,12 @@ impl Fleet {
         if after.endpoint() == EndpointId::SYSTEM {
             return;
         }
+        for (network, deed) in rewired(before, after) {
+            let (name, container) = (self.name_of_network(network), Some(after.id));
+            let outer = self.is_outer(network);
+            let subject = Named::Network { id: network, name, container, outer };
+            self.happened(at, after.endpoint(), Told { subject, deed });
+        }
         for deed in deeds(before, after, at.time) {
             self.happened_to(at, after, deed);
         }
@@ -122,7 +129,7 @@ fn named(vm: &ContainerVm) -> Named {
         id: vm.id,
         name: vm.name.clone(),
         image: vm.spec.image_reference.clone(),
-        network: vm.spec.network,
+        network: vm.spec.network.kind(),
         labels: vm.spec.labels.clone(),
     }
 }
@@ -137,8 +144,9 @@ fn deeds(before: &ContainerVm, after: &ContainerVm, now: Timestamp) -> Vec<Deed>
     if before.name != after.name {
         deeds.push(Deed::Renamed { before: before.name.clone() });
     }
-    // A volume that was moved is nothing to the container.
-    let is_moved = before.spec.demand.disks != after.spec.demand.disks;
+    // A volume that was moved is nothing to the container, and of its networks others tell.
+    let is_moved = before.spec.demand.disks != after.spec.demand.disks
+        || before.spec.network != after.spec.network;
     if !Arc::ptr_eq(&before.spec, &after.spec) && !is_moved {
         deeds.push(Deed::Updated);
     }
@@ -174,6 +182,21 @@ fn deeds(before: &ContainerVm, after: &ContainerVm, now: Timestamp) -> Vec<Deed>
         deeds.push(Deed::Removed);
     }
     deeds
+}
+
+/// Networks that what runs came to or left in this step.
+fn rewired(before: &ContainerVm, after: &ContainerVm) -> Vec<(NetworkId, Deed)> {
+    let is_ending = |state: &VmState| matches!(state, VmState::Removing { charge: Some(_), .. });
+    let ran = matches!(before.state, VmState::Running { .. }) || is_ending(&before.state);
+    let runs = matches!(after.state, VmState::Running { .. }) || ran && is_ending(&after.state);
+    let networks = |vm: &ContainerVm, runs: bool| -> BTreeSet<NetworkId> {
+        let attachments = vm.spec.network.attachments().filter(|_| runs);
+        let nics = attachments.into_iter().flat_map(|attachments| &attachments.nics);
+        nics.map(|nic| nic.network).collect()
+    };
+    let (had, has) = (networks(before, ran), networks(after, runs));
+    let left = had.difference(&has).map(|network| (*network, Deed::Disconnected));
+    left.chain(has.difference(&had).map(|network| (*network, Deed::Connected))).collect()
 }
 
 fn end(deeds: &mut Vec<Deed>, before: &ContainerVm, exit: &Exit, now: Timestamp) {

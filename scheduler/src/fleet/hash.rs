@@ -12,7 +12,7 @@
 use super::{Fleet, HostLoad};
 use berth_model::{
     Bytes, Cluster, ContainerVm, Datastore, DatastoreId, Endpoint, EndpointId, Event, Held, Host,
-    Image, PlacementWish, Reservation, Rule, Subject, Volume, VolumeSchedule, VolumeStore,
+    Image, Network, PlacementWish, Reservation, Rule, Subject, Volume, VolumeSchedule, VolumeStore,
 };
 use berth_wire::codec;
 use serde::Serialize;
@@ -23,6 +23,10 @@ use std::sync::Arc;
 pub(super) struct Sum(u64);
 
 impl Sum {
+    pub fn get(self) -> u64 {
+        self.0
+    }
+
     pub fn add(&mut self, hash: u64) {
         self.0 = self.0.wrapping_add(hash);
     }
@@ -54,6 +58,7 @@ enum Kind {
     VolumeStore,
     DatastoreShut,
     VolumeSchedule,
+    Network,
 }
 
 struct Mixer(u64);
@@ -159,6 +164,10 @@ pub(super) fn volume_schedule(key: &(EndpointId, String), schedule: &VolumeSched
     encoded(Kind::VolumeSchedule, &(key, schedule))
 }
 
+pub(super) fn network(network: &Network) -> u64 {
+    encoded(Kind::Network, network)
+}
+
 pub(super) fn image(image: &Image) -> u64 {
     encoded(Kind::Image, image)
 }
@@ -190,8 +199,8 @@ pub(super) fn container_state(vm: &ContainerVm) -> u64 {
         ),
     );
     // A cell without any of it has the hash that replicas of the first release give it.
-    match (vm.comes_back, vm.ended_before) {
-        (false, None) => state,
+    match (vm.comes_back, vm.ended_before, &*vm.failed_on) {
+        (false, None, []) => state,
         besides => encoded(Kind::ContainerState, &(state, besides)),
     }
 }
@@ -268,7 +277,12 @@ impl Fleet {
             .id(&cell)
             .number(self.incarnation.0.into())
             .number(self.feature_level.0.into())
-            .number(self.hash.0)
+            .number(
+                self.hash
+                    .0
+                    .wrapping_add(self.availability.hash())
+                    .wrapping_add(self.migrations.hash()),
+            )
             .number(self.keys.hash().0)
             .number(self.departed.hash().0)
             .number(self.events.hash().0)
@@ -298,6 +312,7 @@ impl Fleet {
         self.volumes().for_each(|one| sum.add(volume(one)));
         self.volume_stores.iter().for_each(|(key, one)| sum.add(volume_store(key, one)));
         self.volume_schedules.iter().for_each(|(key, one)| sum.add(volume_schedule(key, one)));
+        self.networks.values().for_each(|one| sum.add(network(one)));
         self.images.values().for_each(|one| sum.add(image(one)));
         for one in self.containers() {
             sum.add(container_made(one));

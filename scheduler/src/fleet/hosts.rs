@@ -2,11 +2,12 @@
 //! operator says so.
 //!
 //! Promises: capacity that is lowered is recorded as it is; what is charged above it stays and
-//! nothing new is placed there. Does not: touch what runs on a silent host.
+//! nothing new is placed there. Does not: touch what runs on a silent host; `availability` does.
 
 use super::admit::kept_hosts;
 use super::names::{check_name, taken};
 use super::{At, Fleet};
+use berth_model::availability::Milestone;
 use berth_model::change::{Answer, Change};
 use berth_model::event::{Subject, What};
 use berth_model::rejection::NameKind;
@@ -25,6 +26,7 @@ impl Fleet {
             return Err(Rejection::NoSuchCluster(facts.cluster));
         };
         self.check_datastores(&facts.datastores)?;
+        self.check_switch(id, &facts)?;
 
         let before = self.hosts.get(&id).cloned();
         let connected = match before.as_ref().map(|host| &host.state) {
@@ -68,7 +70,11 @@ impl Fleet {
         host.state = connected.unwrap_or(HostState::Connected { since: at.time });
         host.meta.modified = at.index;
         host.facts = Arc::new(facts);
+        let switch = self.indexes.switches.get(&id).copied();
         self.put_host(host);
+        if self.indexes.switches.get(&id).copied() != switch {
+            self.announce_host(id);
+        }
         if told == What::Created {
             self.await_new_host(id);
         }
@@ -76,12 +82,15 @@ impl Fleet {
         self.mark_host(id, at.index);
         self.note_opportunity(at.index);
         self.tell_all(at, Subject::Host(id), told);
+        self.end_silence(at, id, Milestone::Returned);
+        self.note_cut(at, id);
         self.evict_removals(at, id);
         self.house_removals(at);
+        self.end_shutdown(at, id, told == What::HostConnected);
         Ok(Change::HostChanged { host: id })
     }
 
-    /// Nothing was heard of a host past the timer. What runs there is left alone.
+    /// Nothing was heard of a host past the timer. What runs there is left alone until more is known.
     pub(super) fn host_silent(&mut self, at: At, id: HostId) -> Answer {
         let Some(before) = self.hosts.get(&id) else { return Err(Rejection::NoSuchHost) };
         match before.state {
@@ -94,6 +103,8 @@ impl Fleet {
                 self.mark_host(id, at.index);
                 self.note_opportunity_of_failover(at, id);
                 self.tell_all(at, Subject::Host(id), What::HostSilent);
+                self.cancel_migrations_at(at, id);
+                self.open_incident(at, id);
                 self.evict_removals(at, id);
                 Ok(Change::HostChanged { host: id })
             }
@@ -110,6 +121,7 @@ impl Fleet {
         host.meta.modified = at.index;
         self.put_host(host);
         if !maintenance {
+            self.end_drain(id);
             self.note_opportunity(at.index);
         }
         let what = if maintenance { What::MaintenanceBegan } else { What::MaintenanceEnded };
@@ -136,6 +148,9 @@ impl Fleet {
         self.datastores_seen(at, id, &host.facts.datastores, &BTreeMap::new());
         self.names.hosts.remove(&host.facts.name);
         self.take_host(&host);
+        self.forget_drain(id);
+        self.end_silence(at, id, Milestone::Removed);
+        self.forget_leftovers(at, id);
         self.roll_answered(at, id);
         self.tell_all(at, Subject::Host(id), What::Removed);
         Ok(Change::HostRemoved { host: id })
@@ -144,6 +159,7 @@ impl Fleet {
     /// Something on the host that is still to end, in words.
     fn held_on(&self, id: HostId) -> Option<String> {
         let vm = self.containers_on(id).next();
+        let vm = vm.or_else(|| self.container(self.migrations_to(id).next()?.container));
         vm.map(|vm| format!("container VM {}", vm.name)).or_else(|| {
             let held = self.reservations_on(id).next();
             held.map(|held| held.id.to_string())

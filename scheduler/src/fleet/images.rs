@@ -122,6 +122,17 @@ impl Fleet {
         }
     }
 
+    /// A migration has brought it there.
+    pub(super) fn image_came(&mut self, at: At, owner: EndpointId, id: ImageId, to: DatastoreId) {
+        let Some(image) = self.images.get(&(id, owner)) else { return };
+        let mut image = Image::clone(image);
+        if image.datastores.insert(to) {
+            image.meta.modified = at.index;
+            self.put_image(image);
+            self.tell(at, owner, Subject::Image(id), What::Changed);
+        }
+    }
+
     /// What else lies on a datastore that is gone for good lies elsewhere, too.
     pub(super) fn forget_copies(&mut self, at: At, datastore: DatastoreId) {
         let held = self.images.values().filter(|image| image.datastores.contains(&datastore));

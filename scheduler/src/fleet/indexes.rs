@@ -6,14 +6,19 @@
 
 use super::books::Books;
 use super::events::state_code;
+use super::leases::Lease;
 use super::ledger::waits_for_place;
+use super::ports::Published;
 use super::rules::{Levels, Stand};
 use super::{Fleet, hash};
+use berth_model::network::{HostAddresses, Neighbour};
 use berth_model::{
     Bytes, ClusterId, ContainerId, ContainerVm, DatastoreId, EndpointId, Held, Host, HostId,
-    HostState, Reservation, ReservationId, Resources, Timestamp, Usage, VmState, Volume, VolumeId,
+    HostPort, HostState, NetworkId, Protocol, Reservation, ReservationId, Resources, SwitchAddress,
+    Timestamp, Usage, VmState, Volume, VolumeId,
 };
 use imbl::{OrdMap, OrdSet};
+use std::net::{IpAddr, Ipv4Addr};
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 
@@ -39,6 +44,29 @@ pub(super) struct Indexes {
     pub volumes_at_work: OrdSet<VolumeId>,
     /// What volumes are charged, by endpoint and label of their store; none stands at nothing.
     pub store_usage: OrdMap<(EndpointId, String), Bytes>,
+    pub networks: OrdSet<(EndpointId, NetworkId)>,
+    /// Which network has which number.
+    pub numbers: OrdMap<u32, NetworkId>,
+    /// Addresses and MACs on networks, with who holds them or wishes for them; see `leases`.
+    pub leases: OrdSet<(NetworkId, Lease, ContainerId)>,
+    /// No address of the network below it is free. It spares a search and says nothing else, so that replicas
+    /// agree whatever it is.
+    pub free: OrdMap<NetworkId, u32>,
+    /// Ports of hosts that are held; see `ports`.
+    pub published: OrdMap<HostPort, Arc<Published>>,
+    /// Of those that are drawn for every address, none below it is free. Says no more than `free`
+    /// does.
+    pub free_ports: OrdMap<Protocol, u16>,
+    /// Who runs on which network or is about to.
+    pub neighbours: OrdMap<(NetworkId, Ipv4Addr), Arc<Neighbour>>,
+    /// Where switches of hosts are reached, and in which cluster.
+    pub switches: OrdMap<HostId, (ClusterId, SwitchAddress)>,
+    pub switch_keys: OrdSet<([u8; 32], HostId)>,
+    pub host_addresses: OrdMap<HostId, Arc<HostAddresses>>,
+    /// The same, by address.
+    pub addresses: OrdSet<(IpAddr, HostId)>,
+    /// Ports that hosts need themselves.
+    pub own_ports: OrdSet<(u16, HostId)>,
     /// What endpoints hold; none stands at nothing.
     pub usage: OrdMap<EndpointId, Usage>,
     pub loads: OrdMap<ClusterId, ClusterLoad>,
@@ -276,6 +304,7 @@ impl Fleet {
 
     pub(super) fn index_container(&mut self, index: u64, vm: &ContainerVm) {
         self.indexes.add_container(vm);
+        self.announce(vm);
         let Some(host) = assigned_host(&vm.state) else { return };
         if let Some(record) = self.hosts.get_mut(&host) {
             Arc::make_mut(record).vms.insert(vm.id);
@@ -285,6 +314,7 @@ impl Fleet {
 
     pub(super) fn unindex_container(&mut self, index: u64, vm: &ContainerVm) {
         self.indexes.take_container(vm);
+        self.withdraw(vm);
         let Some(host) = assigned_host(&vm.state) else { return };
         if let Some(record) = self.hosts.get_mut(&host) {
             Arc::make_mut(record).vms.remove(&vm.id);
@@ -306,6 +336,7 @@ impl Fleet {
             let record = HostRecord { changed: self.index, ..HostRecord::new(bare) };
             self.hosts.insert(host.id, Arc::new(record));
             self.indexes.hosts.add(host);
+            self.indexes.put_switch(host, None);
             self.indexes.host_changes.insert((self.index, host.id));
             self.levels.put(host.id, Stand::of(host, false));
         }
@@ -318,10 +349,14 @@ impl Fleet {
         for cluster in clusters {
             self.reload_cluster(cluster);
         }
+        for network in self.networks.values() {
+            self.indexes.add_network(network);
+        }
         let containers: Vec<Arc<ContainerVm>> = self.containers.values().cloned().collect();
         for vm in containers {
             self.index_container(self.index, &vm);
             self.indexes.add_user(&vm);
+            self.indexes.add_leases(&vm);
             if let Some(id) = vm.reservation.filter(|id| self.reservations.contains_key(id)) {
                 self.indexes.claims.insert(id, vm.id);
             }
@@ -365,6 +400,9 @@ fn usage_of(vm: &ContainerVm) -> Usage {
 
 /// A claimed one counts as the container VM that claims it, but for cpu and memory.
 fn usage_of_reservation(held: &Reservation, claimed: bool) -> Usage {
+    if held.is_for_migration() {
+        return Usage::default();
+    }
     let Resources { cpu, memory } = held.charge;
     if claimed {
         return Usage { cpu, memory, ..Usage::default() };

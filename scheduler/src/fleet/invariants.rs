@@ -2,21 +2,25 @@
 
 use super::admit::numa_share;
 use super::indexes::{Indexes, assigned_host, disks_of};
+use super::leases;
 use super::{Fleet, HostLoad};
 use berth_model::{Bytes, Demand, Held, HostId, NumaNodes, Place, Resources, VmState};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 impl Fleet {
     /// Names the first invariant that does not hold.
     pub fn check_invariants(&self) -> Result<(), String> {
         self.check_contents()?;
-        self.check_indexes()
+        self.check_indexes()?;
+        self.availability.check()?;
+        self.check_leases()
     }
 
     /// Names what contradicts itself in what a snapshot holds; indexes are made anew from that.
     pub(super) fn check_contents(&self) -> Result<(), String> {
         self.check_sums()?;
         self.check_references()?;
+        self.check_migrations()?;
         self.check_revocations()?;
         self.check_tokens()
     }
@@ -127,6 +131,25 @@ impl Fleet {
         Ok(())
     }
 
+    /// Nothing of networks is held twice. A port or a number that is stands once in its index.
+    fn check_leases(&self) -> Result<(), String> {
+        let mut held = BTreeSet::new();
+        if !self.containers().flat_map(leases::held).all(|lease| held.insert(lease)) {
+            return Err("two container VMs have one address".to_owned());
+        }
+        let holders = self.containers().filter(|vm| vm.state.holds_volumes());
+        let attached = holders.filter_map(|vm| vm.spec.network.attachments());
+        let attached = attached.filter(|own| self.outer_way(own).is_none());
+        let ports = attached.flat_map(|attachments| &attachments.ports);
+        if ports.filter(|port| port.taken > 0).count() != self.indexes.published.len() {
+            return Err("two container VMs have one port of the hosts".to_owned());
+        }
+        if self.indexes.numbers.len() != self.networks.len() {
+            return Err("two networks have one number".to_owned());
+        }
+        Ok(())
+    }
+
     /// Names and indexes are those that the objects give.
     fn check_indexes(&self) -> Result<(), String> {
         let mut fresh = self.clone();
@@ -138,6 +161,8 @@ impl Fleet {
             host_changes: Default::default(),
             opportunity: 0,
             topology: (0, 0),
+            free: Default::default(),
+            free_ports: Default::default(),
             ..indexes.clone()
         };
         if timeless(&fresh.indexes) != timeless(&self.indexes) {

@@ -8,6 +8,7 @@ use super::admit::numa_share;
 use super::events::state_code;
 use super::happenings::is_told_gone;
 use super::indexes::{ReservationRecord, disks_of};
+use super::leases::has_same_leases;
 use super::loads::is_available;
 use super::mounts::datastores_of_vm;
 use super::reservations::datastores_of;
@@ -89,6 +90,7 @@ impl Fleet {
         }
         self.note_deeds(at, &before, &after);
         self.containers.insert(id, Arc::new(after));
+        self.follow_container(at, id);
     }
 
     pub(super) fn drop_container(&mut self, at: At, id: ContainerId) {
@@ -98,6 +100,7 @@ impl Fleet {
         self.use_up(vm.endpoint(), less, Way::Out);
         self.indexes.take_user(&vm);
         self.container_out(at.index, &vm, None);
+        self.follow_container(at, id);
         self.forget_images(vm.spec.image);
         self.note_opportunity(at.index);
         self.tell(at, vm.endpoint(), Subject::ContainerVm(id), What::Removed);
@@ -160,6 +163,9 @@ impl Fleet {
     fn container_in(&mut self, index: u64, vm: &ContainerVm, before: Option<&ContainerVm>) {
         self.container_books(vm, before, Way::In);
         self.index_container(index, vm);
+        if !before.is_some_and(|before| has_same_leases(before, vm)) {
+            self.indexes.add_leases(vm);
+        }
         self.hash.add(hash::container_state(vm));
         if let Some(id) = vm.reservation.filter(|id| self.reservations.contains_key(id)) {
             self.claim(id, vm.id, Way::In);
@@ -171,6 +177,10 @@ impl Fleet {
             self.claim(id, vm.id, Way::Out);
         }
         self.hash.take(hash::container_state(vm));
+        if !after.is_some_and(|after| has_same_leases(vm, after)) {
+            self.indexes.take_leases(vm);
+        }
+        self.indexes.ports_freed(vm, after);
         self.unindex_container(index, vm);
         self.container_books(vm, after, Way::Out);
     }
@@ -205,6 +215,9 @@ impl Fleet {
         self.hold_on_host(Hold::of_reservation(held), way);
         self.count_on_host(matched, held.place.host, way);
         self.hold_disks(held, matched, way);
+        if held.is_for_migration() {
+            return;
+        }
         let Resources { cpu, memory } = held.charge;
         let demand = &held.wish.demand;
         let usage = Usage { cpu, memory, disk: demand.disk_total(), containers: 1 };
@@ -286,7 +299,7 @@ impl Fleet {
         }
     }
 
-    fn load(&mut self, cluster: berth_model::ClusterId, charge: Resources, way: Way) {
+    pub(super) fn load(&mut self, cluster: berth_model::ClusterId, charge: Resources, way: Way) {
         let Some(load) = self.indexes.loads.get_mut(&cluster) else { return };
         load.charged = match way {
             Way::In => load.charged + charge,

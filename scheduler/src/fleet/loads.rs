@@ -30,6 +30,7 @@ impl Fleet {
         self.hash.add(hash::host(&host));
         self.hash.add(hash::host_charge(&host, load));
         self.indexes.hosts.add(&host);
+        self.indexes.put_switch(&host, before.as_ref().map(|before| &before.host));
         self.load_host(&host, Way::In);
         match self.hosts.get_mut(&id) {
             Some(record) => Arc::make_mut(record).host = host,
@@ -51,6 +52,7 @@ impl Fleet {
         self.hash.take(hash::host(host));
         self.hash.take(hash::host_charge(host, self.load_of_host(host)));
         self.indexes.hosts.take(host);
+        self.indexes.take_switch(host);
         self.load_host(host, Way::Out);
         self.levels.take(host.id);
         if let Some(record) = self.hosts.remove(&host.id) {

@@ -6,13 +6,14 @@
 //! `check_invariants` says so in the tests. A clone is a copy of a few pointers.
 //!
 //! Does not: choose. Where something is to go is decided by `placement` and comes in as a `Place`
-//! command; here it is checked again. The one exception is who discards what a removed container
-//! VM left behind, in `removal`: any host that reaches the datastore will do.
+//! command; here it is checked again. But `removal` picks any host that reaches the datastore to
+//! discard what is left, and `availability` the order of restarts and the place of a replaced delta.
 //!
 //! One file a kind of object; whatever changes a container VM goes through `ledger`, which keeps
 //! sums and indexes.
 
 pub mod admit;
+mod availability;
 mod books;
 mod bootstrap;
 mod changing;
@@ -32,12 +33,19 @@ mod images;
 mod indexes;
 mod invariants;
 mod keys;
+mod leases;
 mod ledger;
 mod loads;
+mod migrations;
 mod mounts;
 mod names;
+mod neighbours;
+mod networks;
+mod nics;
 mod observe;
+mod outer;
 mod place;
+mod ports;
 mod promises;
 mod query;
 mod removal;
@@ -48,6 +56,7 @@ mod roll_call;
 pub mod rules;
 pub mod snapshot;
 mod speakers;
+mod switches;
 #[cfg(test)]
 pub(crate) mod testing;
 #[cfg(test)]
@@ -55,6 +64,7 @@ mod tests;
 mod tokens;
 mod volume_jobs;
 mod volume_schedules;
+mod volume_stores;
 mod volumes;
 
 pub use books::{HostLoad, LoadChange};
@@ -65,6 +75,9 @@ pub use events::Compacted;
 pub(crate) use foresee::HostBooks;
 pub use indexes::{ClusterLoad, HostCounts};
 pub(crate) use keys::FLEETING;
+pub(crate) use migrations::{Traveller, immovable};
+pub(crate) use networks::Whereabouts;
+pub(crate) use ports::Published;
 pub use query::{Prefixed, ReservationsByHost};
 pub use roll_call::{ORPHAN_OF, RollCall};
 pub use speakers::Speaker;
@@ -73,8 +86,9 @@ use berth_model::change::{Answer, Change};
 use berth_model::command::{Command, CommandBody, Condition};
 use berth_model::{
     CellId, Cluster, ClusterId, ContainerId, ContainerVm, Datastore, DatastoreId, Endpoint,
-    EndpointId, FeatureLevel, HostId, IdempotencyKey, Image, ImageId, Incarnation, Meta, Rejection,
-    ReservationId, Subject, Timestamp, Volume, VolumeId, VolumeSchedule, VolumeStore,
+    EndpointId, FeatureLevel, HostId, IdempotencyKey, Image, ImageId, Incarnation, Meta, Network,
+    NetworkId, Rejection, ReservationId, Subject, Timestamp, Volume, VolumeId, VolumeSchedule,
+    VolumeStore,
 };
 use berth_wire::planted::{self, Bug};
 use books::Books;
@@ -111,6 +125,7 @@ pub struct Fleet {
     volume_stores: OrdMap<(EndpointId, String), Arc<VolumeStore>>,
     /// By endpoint and name.
     volume_schedules: OrdMap<(EndpointId, String), Arc<VolumeSchedule>>,
+    networks: OrdMap<NetworkId, Arc<Network>>,
     /// The rules; how they are found is derived from them.
     rules: RuleBook,
     departed: DepartedLog,
@@ -120,6 +135,8 @@ pub struct Fleet {
     happenings: HappeningLog,
     /// Of clusters that keep room for restarts.
     promises: OrdMap<ClusterId, promises::Promise>,
+    availability: availability::Availability,
+    migrations: migrations::Migrations,
     /// After a restore, until every host has answered.
     roll_call: Option<RollCall>,
     feature_level: FeatureLevel,
@@ -190,6 +207,8 @@ impl Fleet {
         }
         let at = At { index: self.index, time: self.time, endpoint };
         let change = self.carry_out(at, body)?;
+        self.recover(At { endpoint: EndpointId::SYSTEM, ..at });
+        self.start_due(at);
         if let Some((key, fingerprint)) = key {
             self.keys.keep(level, key, (fingerprint, change.clone()), self.time);
         }
@@ -272,7 +291,9 @@ impl Fleet {
                 Ok(Change::Placed { items })
             }
             CommandBody::Observe { host, facts } => self.observe(at, host, facts),
-            CommandBody::SetPolicy { cluster, policy } => self.set_policy(at, cluster, policy),
+            CommandBody::SetPolicy { cluster, policy } => {
+                self.set_policy(at, cluster, policy, None)
+            }
             CommandBody::RemoveCluster { cluster } => self.remove_cluster(at, cluster),
             CommandBody::RemoveHost { host } => self.remove_host(at, host),
             CommandBody::ConfigureEndpoint { id, defaults, quota } => {
@@ -299,7 +320,9 @@ impl Fleet {
             CommandBody::RevokeCertificates { holder, until, longest_ms } => {
                 self.revoke_certificates(at, holder, until, longest_ms)
             }
-            CommandBody::UpdateContainer { id, update } => self.update_container(at, id, &update),
+            CommandBody::UpdateContainer { id, update } => {
+                self.update_container(at, id, &update, None)
+            }
             CommandBody::SignalContainer { id, signal } => self.signal_container(at, id, signal),
             CommandBody::VisitContainer { id } => self.visit_container(at, id),
             CommandBody::Tell { told } => {
@@ -331,6 +354,36 @@ impl Fleet {
             }
             CommandBody::LabelVolume { id, labels } => self.label_volume(at, id, labels),
             CommandBody::ForgetDatastore { datastore } => self.forget_datastore(at, datastore),
+            CommandBody::CreateNetwork(new) => self.create_network(at, *new),
+            CommandBody::RemoveNetwork { id } => self.remove_network(at, id),
+            CommandBody::ConnectContainer { id, nic } => self.connect_container(at, id, *nic),
+            CommandBody::DisconnectContainer { id, network } => {
+                self.disconnect_container(at, id, network)
+            }
+            CommandBody::SetUpCluster { cluster, policy, ports_where_it_runs } => {
+                self.set_policy(at, cluster, policy, Some(ports_where_it_runs))
+            }
+            CommandBody::SetUpContainer { id, update, docker_request } => {
+                self.update_container(at, id, &update, Some(docker_request))
+            }
+            CommandBody::SetAvailability { cluster, policy } => {
+                self.set_availability(at, cluster, *policy)
+            }
+            CommandBody::JudgeHost { incident, finding, evidence } => {
+                self.judge_host(at, incident, finding, evidence)
+            }
+            CommandBody::FenceHost { incident } => self.fence_host(at, incident),
+            CommandBody::ConfirmFence { incident, fence, proof } => {
+                self.confirm_fence(at, incident, fence, proof)
+            }
+            CommandBody::DeclareDead { incident, proof } => self.declare_dead(at, incident, proof),
+            CommandBody::ReleaseBrake { cluster } => self.release_brake(at, cluster),
+            CommandBody::Migrate { moves, reason } => self.migrate(at, &moves, reason),
+            CommandBody::CancelMigration { container } => self.cancel_migration(at, container),
+            CommandBody::DrainHost { host } => self.drain_host(at, host),
+            CommandBody::ShutDownHost { host, reboot, policy } => {
+                self.shut_down_host(at, host, reboot, policy)
+            }
         }
     }
 }

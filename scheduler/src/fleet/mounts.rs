@@ -12,11 +12,13 @@ use super::admit::invalid;
 use super::names::check_name;
 use super::volume_jobs::check_content;
 use super::{At, Fleet, ORPHAN_OF};
+use berth_model::container::NetworkMode;
+use berth_model::migration::Copies;
 use berth_model::rejection::NameKind;
 use berth_model::volume::{KNOWN, Mount, VOLUMES_LABEL};
 use berth_model::{
     ContainerSpec, ContainerVm, DatastoreId, Demand, DiskDemand, EndpointId, FeatureLevel,
-    Rejection, Volume, VolumeId, VolumeMount, VolumeState,
+    Rejection, Volume, VolumeId, VolumeMount, VolumePlace, VolumeState,
 };
 use berth_wire::planted::{self, Bug};
 use std::collections::BTreeMap;
@@ -45,9 +47,26 @@ impl Fleet {
         holders.map(move |vm| (vm, vm.spec.mounted().get(&id) == Some(&true)))
     }
 
-    /// What a node is told of the container: its spec, with its volumes as they are now.
-    pub(crate) fn spec_with_volumes(&self, vm: &ContainerVm) -> Arc<ContainerSpec> {
-        with_volumes(&vm.spec, |id| self.mountable(vm.endpoint(), id).ok().map(told))
+    /// What a node is told of the container: its spec, with its volumes and networks as they are now.
+    pub(crate) fn spec_for_node(&self, vm: &ContainerVm) -> Arc<ContainerSpec> {
+        let spec = with_volumes(&vm.spec, |id| self.mountable(vm.endpoint(), id).ok().map(told));
+        let Some(attachments) = spec.network.attachments() else { return spec };
+        let mut own = self.with_networks(attachments);
+        // A visit to one that is down is on its networks too, and must not pass for another there.
+        own.nics.retain(|nic| vm.state.holds_volumes() || !self.is_contested(vm.id, nic));
+        let network = NetworkMode::Attached(Box::new(own));
+        Arc::new(ContainerSpec { network, ..ContainerSpec::clone(&spec) })
+    }
+
+    /// The same for the target of a migration, which has these copies of its volumes.
+    pub(crate) fn spec_for_target(&self, vm: &ContainerVm, copies: &Copies) -> Arc<ContainerSpec> {
+        with_volumes(&self.spec_for_node(vm), |id| {
+            let mut volume = told(self.mountable(vm.endpoint(), id).ok()?);
+            if let VolumePlace::Disk { datastore, folder: _ } = &mut volume.place {
+                *datastore = copies.of_volume(id).unwrap_or(*datastore);
+            }
+            Some(volume)
+        })
     }
 
     /// Puts what its volumes ask of a place into the demand of a new container VM: hosts that reach them all,

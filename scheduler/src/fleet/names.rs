@@ -2,13 +2,13 @@
 //!
 //! Promises: a name leads to exactly the object that shows it (checked by `invariants`). Names of
 //! clusters, hosts, datastores and endpoints are unique in the cell; those of container VMs, volumes,
-//! rules and image references in their endpoint. What is being removed holds no name.
+//! networks, rules and image references in their endpoint. What is being removed holds no name.
 
 use super::Fleet;
 use berth_model::rejection::NameKind;
 use berth_model::{
-    ClusterId, ContainerId, DatastoreId, EndpointId, HostId, ImageId, Rejection, RuleId, VmState,
-    VolumeId, VolumeState,
+    ClusterId, ContainerId, DatastoreId, EndpointId, HostId, ImageId, NetworkId, Rejection, RuleId,
+    VmState, VolumeId, VolumeState,
 };
 use imbl::OrdMap;
 
@@ -27,6 +27,7 @@ pub(super) struct Names {
     pub rules: OrdMap<(EndpointId, String), RuleId>,
     pub references: OrdMap<(EndpointId, String), ImageId>,
     pub volumes: OrdMap<(EndpointId, String), VolumeId>,
+    pub networks: OrdMap<(EndpointId, String), NetworkId>,
 }
 
 /// A name that holds in every place where names are shown: letters, digits, `_`, `.` and `-`, the
@@ -97,6 +98,10 @@ impl Fleet {
             if volume.state != VolumeState::Removing {
                 names.volumes.insert((volume.endpoint(), volume.name.clone()), volume.id);
             }
+        }
+        for network in self.networks.values() {
+            let name = (network.meta.endpoint, network.name.clone());
+            names.networks.insert(name, network.id);
         }
     }
 }

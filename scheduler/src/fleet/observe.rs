@@ -3,12 +3,15 @@
 //! Promises: each fact is harmless twice and harmless late: one of another epoch or another host
 //! than the container VM's own changes nothing.
 
-use super::{At, Fleet, restarts};
+use super::restarts::{self, PAUSE_UNASKED_MS};
+use super::{At, Fleet};
+use berth_model::availability::{Care, Proof};
 use berth_model::change::{Answer, Change};
 use berth_model::container::{Ended, Exit};
 use berth_model::report::Fact;
 use berth_model::{
-    ContainerId, Deed, Epoch, Health, HostId, NumaNodes, Rejection, Restarts, Timestamp, VmState,
+    ContainerId, Deed, EndpointId, Epoch, FeatureLevel, Health, HostId, NumaNodes, Rejection,
+    Restarts, Timestamp, VmState,
 };
 use berth_wire::planted::{self, Bug};
 use std::sync::Arc;
@@ -34,8 +37,19 @@ impl Fleet {
             | Fact::VmStartFailed { container, epoch, exit, finished_at } => {
                 self.vm_ended(at, host, container, epoch, exit, finished_at)
             }
-            Fact::Discarded { container } => self.discarded(at, host, container),
+            Fact::Discarded { container } => {
+                self.leftover_discarded(at, host, container) || self.discarded(at, host, container)
+            }
             Fact::VmFound(found) => self.vm_found(at, host, *found),
+            Fact::VmMoved { container, number, cost } => {
+                self.vm_moved(at, host, (container, number), cost)
+            }
+            Fact::VmStayed { container, number, reason } => {
+                self.vm_stayed(at, host, (container, number), &reason)
+            }
+            Fact::VmMoving { container, number, progress } => {
+                self.vm_moving(host, (container, number), progress)
+            }
             Fact::RollAnswered => self.roll_answered(at, host),
             Fact::VmChecked { container, epoch, health } => {
                 self.vm_checked(at, host, container, epoch, health)
@@ -43,6 +57,9 @@ impl Fleet {
             Fact::ExecEnded { container, exec, code } => {
                 let vm = self.containers.get(&container).cloned();
                 vm.inspect(|vm| self.happened_to(at, vm, Deed::ExecEnded { exec, code })).is_some()
+            }
+            Fact::NicLeased { container, epoch, network, address } => {
+                self.nic_leased(at, host, container, epoch, network, address)
             }
         }
     }
@@ -62,6 +79,9 @@ impl Fleet {
                 self.change_container(at, id, |vm| {
                     vm.state = VmState::Running { host, charge, started_at, stop };
                     vm.health = vm.spec.health.as_ref().map(|_| Health::Starting);
+                    if stop.is_none() && vm.restarts.pause_ms == PAUSE_UNASKED_MS {
+                        vm.restarts.pause_ms = 0;
+                    }
                 });
                 self.volumes_made(at, &spec);
                 true
@@ -89,7 +109,20 @@ impl Fleet {
         if !runs || vm.health == Some(health) {
             return false;
         }
-        self.change_container(at, id, |vm| vm.health = Some(health));
+        let is_to_restart = health == Health::Unhealthy
+            && self.feature_level >= FeatureLevel::AVAILABILITY
+            && matches!(vm.state, VmState::Running { stop: None, .. })
+            && Care::of(&vm.spec).restarts_unhealthy;
+        self.change_container(at, id, |vm| {
+            vm.health = Some(health);
+            if is_to_restart {
+                vm.restarts.pause_ms = PAUSE_UNASKED_MS;
+            }
+        });
+        if is_to_restart {
+            // It runs, and its own stop order is a sound one.
+            let _ = self.restart_container(At { endpoint: EndpointId::SYSTEM, ..at }, id, None);
+        }
         true
     }
 
@@ -104,6 +137,19 @@ impl Fleet {
         finished_at: Timestamp,
     ) -> bool {
         let any = planted::is(Bug::EpochUnchecked);
+        let placed = self.container(id).filter(|vm| vm.epoch == epoch);
+        match placed.filter(|vm| vm.state.charged().is_some_and(|(on, _)| on == host)) {
+            Some(vm) if self.is_fenced(vm) => {
+                self.lose(at, host, id, Proof::Reported, exit);
+                return true;
+            }
+            Some(_) => {}
+            None => {
+                if self.note_overlap(at, host, (id, epoch), &exit, finished_at) {
+                    return true;
+                }
+            }
+        }
         let Some(vm) = self.container(id).filter(|vm| any || vm.epoch == epoch) else {
             return false;
         };
@@ -136,15 +182,23 @@ impl Fleet {
         };
         let restarts = restarts::next(vm.spec.restart, vm.restarts, end, at.time);
         if vm.displaced || vm.comes_back {
-            let restarts = if vm.comes_back { Restarts::default() } else { vm.restarts };
+            let restarts = if vm.comes_back { restarts::anew(vm.restarts) } else { vm.restarts };
             let ended = Some(Ended { exit, started_at, finished_at });
             self.leave_host(at, id, VmState::Waiting { refused: None, ended });
             self.change_container(at, id, |vm| vm.restarts = restarts);
         } else if vm.spec.auto_remove {
             self.remove_exited(at, id, host, exit);
         } else {
+            let (mut exit, mut restarts) = (exit, restarts);
+            let failed_on = self.count_failure(vm, host, end, &mut restarts, &mut exit);
+            let has_failed = end.lasted_ms.is_none() && !end.wanted;
+            let retry = has_failed.then(|| self.retry_recovery(at, id, &exit)).flatten();
             self.leave_host(at, id, VmState::Exited { exit, started_at, finished_at });
-            self.change_container(at, id, |vm| vm.restarts = restarts);
+            self.change_container(at, id, |vm| {
+                vm.restarts =
+                    retry.map_or(restarts, |due| Restarts { due: Some(due), ..vm.restarts });
+                vm.failed_on = failed_on;
+            });
         }
         true
     }
@@ -156,6 +210,7 @@ impl Fleet {
             vm.numa = NumaNodes::NONE;
             vm.displaced = false;
             vm.comes_back = false;
+            vm.failed_on = Box::default();
         });
     }
 }

@@ -136,7 +136,8 @@ impl Fleet {
         let matched = self.matched(vm.endpoint(), vm.labels());
         let demand = &vm.spec.demand;
         let wish = Wish::start(demand, self.image_datastores(vm), datastore);
-        let wish = Wish { numa, ..wish.by(vm.endpoint(), &matched) };
+        let wish =
+            Wish { numa, recovers: self.is_recovering(id), ..wish.by(vm.endpoint(), &matched) };
         let refuses = |refusal| Rejection::HostRefuses { host, refusal };
         if !planted::is(Bug::CapacityUnchecked) {
             self.admit(target, &wish).map_err(refuses)?;

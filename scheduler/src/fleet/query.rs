@@ -237,9 +237,10 @@ impl Fleet {
         self.reservations.values().map(|record| &***record)
     }
 
-    /// Those of one endpoint, or all for `EndpointId::SYSTEM`.
+    /// Those of one endpoint, or all for `EndpointId::SYSTEM`, without the rooms of migrations.
     pub fn reservations_of(&self, endpoint: EndpointId) -> impl Iterator<Item = &Reservation> {
         self.reservations()
+            .filter(|held| !held.is_for_migration())
             .filter(move |held| endpoint == EndpointId::SYSTEM || held.meta.endpoint == endpoint)
     }
 

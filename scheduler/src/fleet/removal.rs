@@ -7,8 +7,9 @@
 //!  rm --force of a running ─► Removing { host: where it runs, charge } ── VmExited, Discarded ──► gone
 //! ```
 //!
-//! Promises: what may still run is only ever given up by the host that it runs on; what is merely
-//! stored goes to another host when its own falls silent, and waits when none reaches it.
+//! Promises: what may still run is only ever given up by its host, or once a fence of that is
+//! proved; what is merely stored goes to another host when its own falls silent, and waits when none
+//! reaches it.
 
 use super::{At, Departed, Fleet};
 use berth_model::change::{Answer, Change};
@@ -137,9 +138,11 @@ impl Fleet {
     /// The last host if it will do, else the one with the least id.
     fn discarding_host(&self, vm: &ContainerVm, datastore: DatastoreId) -> Option<HostId> {
         let will_do = |id: &HostId| {
-            self.host(*id).is_some_and(|host| {
+            let reaches = self.host(*id).is_some_and(|host| {
                 is_connected(&host.state) && host.facts.datastores.contains_key(&datastore)
-            })
+            });
+            // What it says to have discarded could be either.
+            reaches && !self.has_leftover(*id, vm.id)
         };
         vm.last_host
             .filter(will_do)

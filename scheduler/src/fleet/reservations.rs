@@ -152,6 +152,7 @@ impl Fleet {
             disks: Disks::of(place),
             numa: Some(place.numa),
             load: Load::Now,
+            recovers: false,
         };
         check_pins(demand, place)?;
         self.admit(host, &wish)
@@ -207,7 +208,8 @@ impl Fleet {
         let mut count = 0;
         for id in ids {
             let held = self.reservation(*id);
-            if held.is_some_and(|held| at.may_touch(held.meta.endpoint)) {
+            if held.is_some_and(|held| at.may_touch(held.meta.endpoint) && !held.is_for_migration())
+            {
                 self.end_reservation(at, *id, What::Removed);
                 count += 1;
             }
@@ -223,7 +225,7 @@ impl Fleet {
     ) -> Answer {
         let held = self
             .reservation(id)
-            .filter(|held| at.may_touch(held.meta.endpoint))
+            .filter(|held| at.may_touch(held.meta.endpoint) && !held.is_for_migration())
             .ok_or(Rejection::NoSuchReservation(id))?;
         if held.expires_at == expires_at {
             return Ok(Change::Nothing);
@@ -278,7 +280,7 @@ impl Fleet {
         demand: &Demand,
     ) -> Result<&Reservation, Rejection> {
         let held = self.reservation(id).ok_or(Rejection::NoSuchReservation(id))?;
-        let free = !self.indexes.claims.contains_key(&id);
+        let free = !self.indexes.claims.contains_key(&id) && !held.is_for_migration();
         if free && held.meta.endpoint == endpoint && covers(&held.wish.demand, demand) {
             Ok(held)
         } else {

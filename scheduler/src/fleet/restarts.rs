@@ -5,20 +5,28 @@
 //! ```
 //! Promises: decided at the fact of the end, from facts alone, so that it holds whoever leads; the pause
 //! is Docker's: 100 ms, doubled up to a minute, and from the beginning after ten seconds that went well.
+//! Where its labels limit restarts and relocations, runs that end are counted host by host until one goes well.
 //! Does not: choose a host. Nor start anything while a roll call goes on.
 
 use super::{At, Fleet};
+use berth_model::availability::Care;
 use berth_model::container::Ended;
 use berth_model::{
-    ContainerId, EndpointId, Exit, Rejection, RestartPolicy, Restarts, Timestamp, VmState,
+    ContainerId, ContainerVm, EndpointId, Exit, FeatureLevel, HostId, Rejection, RestartPolicy,
+    Restarts, Timestamp, VmState,
 };
 
 const PAUSE_MIN_MS: u32 = 100;
 const PAUSE_MAX_MS: u32 = 60_000;
+/// The pause of one that the cell stops and starts on its own account, until it runs again. No client is told if that
+/// start fails, so its policy applies; twice this is the first pause.
+pub(super) const PAUSE_UNASKED_MS: u32 = PAUSE_MIN_MS / 2;
 /// A run that lasted so long was no failure of the start.
 const STEADY_MS: u64 = 10_000;
 /// What Docker shows for a container that could not be started.
 const NOT_STARTED: i32 = 128;
+/// More than any label allows relocations.
+const FAILED_HOSTS_MAX: usize = 101;
 
 /// How a run ended, as far as its restart policy cares.
 #[derive(Clone, Copy, Debug)]
@@ -40,7 +48,7 @@ pub(super) fn next(policy: RestartPolicy, before: Restarts, end: End, now: Times
         RestartPolicy::Always | RestartPolicy::UnlessStopped => true,
     };
     // Of a start that a client asked for and that failed, the client is told.
-    let told = end.lasted_ms.is_none() && before.count == 0;
+    let told = end.lasted_ms.is_none() && before.count == 0 && before.pause_ms != PAUSE_UNASKED_MS;
     if !again || end.wanted || told {
         return Restarts { due: None, ..before };
     }
@@ -58,7 +66,51 @@ pub(super) fn next(policy: RestartPolicy, before: Restarts, end: End, now: Times
     }
 }
 
+/// Of one that has ended only to be started again.
+pub(super) fn anew(before: Restarts) -> Restarts {
+    let pause_ms = if before.pause_ms == PAUSE_UNASKED_MS { PAUSE_UNASKED_MS } else { 0 };
+    Restarts { pause_ms, ..Restarts::default() }
+}
+
 impl Fleet {
+    /// The next `ContainerVm::failed_on` of one whose run has ended on `host`. If that was its last try, `restarts`
+    /// is due no more and `exit` says why.
+    pub(super) fn count_failure(
+        &self,
+        vm: &ContainerVm,
+        host: HostId,
+        end: End,
+        restarts: &mut Restarts,
+        exit: &mut Exit,
+    ) -> Box<[(HostId, u32)]> {
+        // Starts after the loss of a host have their own count: they fail for as long as its locks are kept.
+        let counts = self.feature_level >= FeatureLevel::AVAILABILITY && !self.is_recovering(vm.id);
+        let care = restarts.due.filter(|_| counts).map(|_| Care::of(&vm.spec));
+        let Some(care) = care.filter(|care| care.restarts.or(care.relocations).is_some()) else {
+            return Box::default();
+        };
+        let steady = end.lasted_ms.is_some_and(|lasted| lasted >= STEADY_MS);
+        let mut failed_on = if steady { Vec::new() } else { vm.failed_on.to_vec() };
+        let most = care.restarts.unwrap_or(0);
+        let here = failed_on.pop_if(|(last, failures)| *last == host && *failures <= most);
+        let failures = here.map_or(1, |(_, failures)| failures + 1);
+        failed_on.push((host, failures));
+        if let Some(relocations) = care.relocations
+            && failures > most
+            && failed_on.len() > relocations as usize
+        {
+            *restarts = Restarts { due: None, ..vm.restarts };
+            let before = if exit.error.is_empty() { "" } else { "; " };
+            exit.error = format!(
+                "{}{before}it stays down: berth.ha.restarts={most} and berth.ha.relocations={relocations} \
+                 are used up",
+                exit.error
+            );
+            return Box::default();
+        }
+        failed_on[failed_on.len().saturating_sub(FAILED_HOSTS_MAX)..].into()
+    }
+
     /// Those whose pause is over wait for a place again.
     pub(super) fn restart_due(&mut self) {
         while self.roll_call.is_none()
@@ -67,7 +119,9 @@ impl Fleet {
         {
             let at = At { index: self.index, time: self.time, endpoint: EndpointId::SYSTEM };
             let exited = self.container(id).filter(|vm| matches!(vm.state, VmState::Exited { .. }));
-            if let Some(Err(refused)) = exited.map(|vm| self.check_volumes(vm)) {
+            let checked = exited.map(|vm| self.check_volumes(vm));
+            let taken = checked.map(|checked| checked.and_then(|()| self.take_ports(at, id)));
+            if let Some(Err(refused)) = taken {
                 self.fail_restart(at, id, &refused);
                 continue;
             }

@@ -10,22 +10,25 @@
 //! Promises: a run that a node found is never ended because the cell forgot it: it is taken back
 //! with its owner, or as an orphan of the system's endpoint if its own is gone too. Epochs go on
 //! above all that earlier incarnations can have given. What a host that was given up finds later
-//! is taken back in the same way, and so are volumes of such runs. A host that claims a run which was never
-//! ordered gets nothing.
+//! is taken back in the same way, and so are volumes and networks of such runs. A host that claims a run
+//! which was never ordered gets nothing.
 //! Does not: bring back what did not run; its directories stay on their datastores.
 
+use super::indexes::assigned_host;
 use super::mounts::without_volumes;
 use super::names::check_name;
 use super::{At, Fleet};
 use berth_model::change::{Answer, Change};
+use berth_model::container::NetworkMode;
 use berth_model::event::What;
 use berth_model::rejection::NameKind;
 use berth_model::{
-    CommandBody, ContainerId, ContainerVm, EndpointId, Epoch, FeatureLevel, FoundVm, HostId,
-    Incarnation, NumaNodes, Rejection, Restarts, Timestamp, VmState,
+    CommandBody, ContainerId, ContainerSpec, ContainerVm, EndpointId, Epoch, FeatureLevel, FoundVm,
+    HostId, Incarnation, NumaNodes, Rejection, Restarts, Timestamp, VmState,
 };
 use imbl::{OrdMap, OrdSet};
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 /// On a container VM whose endpoint the cell does not know any more: that endpoint's id.
 pub const ORPHAN_OF: &str = "berth.orphan-of";
@@ -50,6 +53,7 @@ impl Fleet {
         // Other replicas than before; each says anew what it is.
         self.speakers = OrdMap::new();
         self.give_up_overwriting();
+        self.forget_migrations();
         let awaited: OrdSet<HostId> = self.hosts.keys().copied().collect();
         self.roll_call = (!awaited.is_empty()).then_some(RollCall { since: self.time, awaited });
     }
@@ -65,16 +69,26 @@ impl Fleet {
             | CommandBody::PauseContainer { .. }
             | CommandBody::RenameContainer { .. }
             | CommandBody::UpdateContainer { .. }
+            | CommandBody::SetUpContainer { .. }
             | CommandBody::SignalContainer { .. }
             | CommandBody::VisitContainer { .. }
             | CommandBody::RestartContainer { .. }
             | CommandBody::Place { .. }
             | CommandBody::Reserve(_)
+            | CommandBody::Migrate { .. }
+            | CommandBody::ShutDownHost { .. }
             | CommandBody::CreateVolume(_)
             | CommandBody::RemoveVolume { .. }
             | CommandBody::ResizeVolume { .. }
             | CommandBody::StartVolumeJob { .. }
-            | CommandBody::ForgetDatastore { .. } => {
+            | CommandBody::ForgetDatastore { .. }
+            | CommandBody::CreateNetwork(_)
+            | CommandBody::RemoveNetwork { .. }
+            | CommandBody::ConnectContainer { .. }
+            | CommandBody::FenceHost { .. }
+            | CommandBody::ConfirmFence { .. }
+            | CommandBody::DeclareDead { .. }
+            | CommandBody::DisconnectContainer { .. } => {
                 let awaited = u32::try_from(call.awaited.len()).unwrap_or(u32::MAX);
                 Err(Rejection::RollCall { awaited })
             }
@@ -85,6 +99,8 @@ impl Fleet {
             | CommandBody::HostSeen { .. }
             | CommandBody::HostSilent { .. }
             | CommandBody::SetMaintenance { .. }
+            | CommandBody::DrainHost { .. }
+            | CommandBody::CancelMigration { .. }
             | CommandBody::RecordImage(_)
             | CommandBody::Observe { .. }
             | CommandBody::SetPolicy { .. }
@@ -114,7 +130,11 @@ impl Fleet {
             | CommandBody::SetDatastoreMaintenance { .. }
             | CommandBody::TellVolumeJob { .. }
             | CommandBody::SetVolumeSchedule { .. }
-            | CommandBody::LabelVolume { .. } => Ok(()),
+            | CommandBody::LabelVolume { .. }
+            | CommandBody::SetAvailability { .. }
+            | CommandBody::JudgeHost { .. }
+            | CommandBody::ReleaseBrake { .. }
+            | CommandBody::SetUpCluster { .. } => Ok(()),
         }
     }
 
@@ -143,6 +163,7 @@ impl Fleet {
         }
         if call.awaited.is_empty() {
             self.roll_call = None;
+            self.wake_frozen(None);
             // Every node gets an assignment now, and what waited is planned.
             let hosts: Vec<HostId> = self.hosts.keys().copied().collect();
             hosts.into_iter().for_each(|host| self.mark_host(host, at.index));
@@ -167,7 +188,12 @@ impl Fleet {
         if matches!(vm.state, VmState::Removing { .. }) || found.epoch < vm.epoch {
             return false;
         }
-        if found.epoch == vm.epoch {
+        let has_moved = self.has_moved(vm, host, &found);
+        if found.epoch == vm.epoch && !has_moved {
+            // It may have come to other networks since the backup.
+            if self.roll_call.is_some() && assigned_host(&vm.state) == Some(host) {
+                self.recall_nics(at, id, &found.run.spec);
+            }
             let started = found.started_at;
             return started.is_some_and(|ms| self.vm_started(at, host, id, found.epoch, ms));
         }
@@ -181,13 +207,20 @@ impl Fleet {
         if let Some(held) = self.claimed(vm).map(|held| held.id) {
             self.end_reservation(at, held, What::Removed);
         }
+        if has_moved {
+            self.note_moved(at, id, host);
+        }
         let state = self.state_of(host, &found);
         let numa = self.bound(host, &found);
         self.recall_volumes(at, &found.run.spec, found.started_at.is_some());
+        self.recall_nics(at, id, &found.run.spec);
+        // Its delta may have been replaced since the backup.
+        let is_believed = self.feature_level >= FeatureLevel::AVAILABILITY
+            && self.datastore(found.datastore).is_some();
         self.change_container(at, id, |vm| {
             vm.state = state;
             vm.epoch = found.epoch;
-            vm.datastore = vm.datastore.or(Some(found.datastore));
+            vm.datastore = vm.datastore.filter(|_| !is_believed).or(Some(found.datastore));
             vm.last_host = Some(host);
             vm.numa = numa;
             vm.reservation = None;
@@ -212,12 +245,18 @@ impl Fleet {
             labels.insert(ORPHAN_OF.to_owned(), owner.to_string());
             (EndpointId::SYSTEM, labels)
         };
+        let mut spec = without_volumes(&run.spec);
+        if let Some(told) = run.spec.network.attachments() {
+            let kept = self.recall_attachments(at, id, endpoint, told);
+            let network = NetworkMode::Attached(Box::new(kept));
+            spec = Arc::new(ContainerSpec { network, ..ContainerSpec::clone(&spec) });
+        }
         let name = self.free_name_like(endpoint, run.name, id);
         self.names.containers.insert((endpoint, name.clone()), id);
         let vm = ContainerVm {
             id,
             name,
-            spec: without_volumes(&run.spec),
+            spec,
             state,
             epoch,
             datastore: Some(datastore),
@@ -231,6 +270,7 @@ impl Fleet {
             health: None,
             comes_back: false,
             ended_before: None,
+            failed_on: Box::default(),
             meta: at.meta(endpoint, labels),
         };
         self.add_container(at, vm);

@@ -1,8 +1,13 @@
 //! A small cell for tests: applies commands under rising indexes and checks every invariant after
 //! each.
 
+mod availability;
+mod migrations;
+mod networks;
 mod volumes;
 
+pub(crate) use migrations::*;
+pub(crate) use networks::*;
 pub(crate) use volumes::*;
 
 use super::{Fleet, format};

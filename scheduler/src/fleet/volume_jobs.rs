@@ -38,6 +38,7 @@ impl Fleet {
             return Err(Rejection::NoSuchVolume(id));
         }
         check_idle(volume)?;
+        self.check_users_at_rest(id)?;
         self.check_work(volume, &work)?;
         let last = volume.job.as_ref().map_or(0, |job| job.since.0);
         let since = Timestamp(at.time.0.max(last.saturating_add(1)));
@@ -108,7 +109,7 @@ impl Fleet {
     }
 
     /// It lies elsewhere: its users ask for hosts that reach it there, and their nodes are told.
-    fn follow_volume(&mut self, at: At, id: VolumeId) {
+    pub(super) fn follow_volume(&mut self, at: At, id: VolumeId) {
         let users: Vec<ContainerId> = self.volume_users(id).map(|vm| vm.id).collect();
         for user in users {
             let Some(vm) = self.container(user) else { continue };

@@ -1,4 +1,4 @@
-//! Volumes, and the stores that endpoints have for them: recorded, grown, labelled, removed.
+//! Volumes: recorded, grown, labelled, removed.
 //!
 //! ```text
 //!  CreateVolume ─► Planned ── VmStarted ─► Ready ── RemoveVolume ─► Removing ── VolumeGone ─► gone
@@ -6,7 +6,8 @@
 //! ```
 //!
 //! Promises: a volume is charged on its datastore and on its endpoint's quota as long as its record is there.
-//! Does not: make or delete a disk, which nodes do; nor say who has a volume, see `mounts`.
+//! Does not: make or delete a disk, which nodes do; nor say who has a volume, see `mounts`, or where
+//! new ones go, see `volume_stores`.
 
 use super::admit::invalid;
 use super::bootstrap::id_taken;
@@ -17,12 +18,11 @@ use super::volume_jobs::{cancel, check_idle, sound};
 use super::{At, Fleet, hash};
 use berth_model::change::{Answer, Change};
 use berth_model::command::NewVolume;
-use berth_model::event::{Subject, What};
 use berth_model::rejection::NameKind;
-use berth_model::volume::{SIZE_MAX, SIZE_MIN, StorePlace};
+use berth_model::volume::{SIZE_MAX, SIZE_MIN};
 use berth_model::{
     Bytes, ContainerVm, DatastoreId, Deed, EndpointId, Epoch, HostId, JobState, Named, Refusal,
-    Rejection, Told, Usage, Volume, VolumeId, VolumePlace, VolumeState, VolumeStore,
+    Rejection, Told, Usage, Volume, VolumeId, VolumePlace, VolumeState,
 };
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -59,28 +59,6 @@ impl Fleet {
         let users = self.indexes.volume_users.get(&id);
         let users = users.into_iter().flatten().filter_map(|id| self.container(*id));
         users.filter(|vm| !is_told_gone(&vm.state))
-    }
-
-    /// Where new volumes of the endpoint go under this label.
-    pub fn volume_store(&self, endpoint: EndpointId, label: &str) -> Option<&VolumeStore> {
-        self.volume_stores.get(&(endpoint, label.to_owned())).map(AsRef::as_ref)
-    }
-
-    /// The same of all its labels, in their order.
-    pub fn volume_stores(
-        &self,
-        endpoint: EndpointId,
-    ) -> impl Iterator<Item = (&str, &VolumeStore)> {
-        self.volume_stores
-            .range((endpoint, String::new())..)
-            .take_while(move |((owner, _), _)| *owner == endpoint)
-            .map(|((_, label), store)| (label.as_str(), &**store))
-    }
-
-    /// What the volumes of one of its stores are charged, snapshots included.
-    pub fn volume_store_usage(&self, endpoint: EndpointId, label: &str) -> Bytes {
-        let usage = self.indexes.store_usage.get(&(endpoint, label.to_owned()));
-        usage.copied().unwrap_or_default()
     }
 }
 
@@ -172,6 +150,7 @@ impl Fleet {
             return Ok(Change::Nothing);
         }
         check_idle(volume)?;
+        self.check_users_at_rest(id)?;
         let more = with_snapshots(size - before, volume.snapshots.len());
         self.check_room(volume.endpoint(), &volume.store, datastore, more)?;
         self.change_volume(at, id, |volume| volume.size = size);
@@ -198,36 +177,6 @@ impl Fleet {
         }
         self.change_volume(at, id, |volume| volume.meta.labels = labels);
         Ok(Change::VolumeChanged { volume: id })
-    }
-
-    /// Operators say where the volumes of an endpoint go. Those that are there stay where they are.
-    pub(super) fn set_volume_store(
-        &mut self,
-        at: At,
-        endpoint: EndpointId,
-        label: String,
-        store: Option<VolumeStore>,
-    ) -> Answer {
-        if at.endpoint != EndpointId::SYSTEM || !self.endpoints.contains_key(&endpoint) {
-            return Err(Rejection::NoSuchEndpoint);
-        }
-        if self.volume_store(endpoint, &label) == store.as_ref() {
-            return Ok(Change::Nothing);
-        }
-        if let Some(store) = &store {
-            check_part("label of a volume store", &label)?;
-            self.check_store(store)?;
-        }
-        self.put_volume_store((endpoint, label), store);
-        self.tell(at, endpoint, Subject::Endpoint(endpoint), What::Changed);
-        Ok(Change::EndpointConfigured { endpoint })
-    }
-
-    /// Those of an endpoint that is no more.
-    pub(super) fn forget_volume_stores(&mut self, endpoint: EndpointId) {
-        let labels: Vec<String> =
-            self.volume_stores(endpoint).map(|(label, _)| label.to_owned()).collect();
-        labels.into_iter().for_each(|label| self.put_volume_store((endpoint, label), None));
     }
 }
 
@@ -296,19 +245,6 @@ impl Fleet {
     fn charge_volume(&mut self, volume: &Volume, way: Way) {
         volume.charges().for_each(|(datastore, size)| self.hold_disk(datastore, size, way));
         self.use_up(volume.endpoint(), disk(volume.charge()), way);
-    }
-
-    fn put_volume_store(&mut self, key: (EndpointId, String), store: Option<VolumeStore>) {
-        let before = match store {
-            Some(store) => {
-                self.hash.add(hash::volume_store(&key, &store));
-                self.volume_stores.insert(key.clone(), Arc::new(store))
-            }
-            None => self.volume_stores.remove(&key),
-        };
-        if let Some(before) = before {
-            self.hash.take(hash::volume_store(&key, &before));
-        }
     }
 
     fn tell_of_volume(&mut self, at: At, volume: &Volume, deed: Deed) {
@@ -380,39 +316,6 @@ impl Fleet {
         check_free(more, self.free_on_datastore(datastore))?;
         self.check_volume_quotas(endpoint, label, more)
     }
-
-    fn check_store(&self, store: &VolumeStore) -> Result<(), Rejection> {
-        let folder = match &store.place {
-            StorePlace::Datastore { datastore, folder } => {
-                if !self.datastores.contains_key(datastore) {
-                    return Err(Rejection::NoSuchDatastore(*datastore));
-                }
-                folder
-            }
-            StorePlace::Class { class, folder } => {
-                if class.is_empty() {
-                    return Err(invalid("class of datastores", class, "not empty"));
-                }
-                folder
-            }
-            StorePlace::Nfs(export) => {
-                if !export.path.starts_with('/') {
-                    return Err(invalid("NFS export", &export.path, "a path from the root"));
-                }
-                if export.minor > 2 {
-                    let minor = export.minor.to_string();
-                    return Err(invalid("minor version of NFS 4", &minor, "0, 1 or 2"));
-                }
-                if let Some(quota) = store.quota {
-                    let rule = "none for a store on NFS, whose server has quotas of its own";
-                    return Err(invalid("quota of a volume store", &quota.to_string(), rule));
-                }
-                return Ok(());
-            }
-        };
-        check_part("folder of volumes", folder)?;
-        check_size(store.capacity)
-    }
 }
 
 fn disk(size: Bytes) -> Usage {
@@ -431,7 +334,7 @@ pub(super) fn check_free(needed: Bytes, free: Bytes) -> Result<(), Rejection> {
     Err(Rejection::DatastoreRefuses(Refusal::DiskShort { needed, free }))
 }
 
-fn check_size(size: Bytes) -> Result<(), Rejection> {
+pub(super) fn check_size(size: Bytes) -> Result<(), Rejection> {
     if (SIZE_MIN..=SIZE_MAX).contains(&size) {
         return Ok(());
     }

@@ -8,7 +8,7 @@ use crate::fleet::Fleet;
 use crate::fleet::admit::Disks;
 use crate::fleet::rules::Matched;
 use berth_model::reservation::PlacementWish;
-use berth_model::{Bytes, DatastoreId, Demand, EndpointId, ReservationId};
+use berth_model::{Bytes, ContainerVm, DatastoreId, Demand, EndpointId, ReservationId};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// What is asked for, and for whom.
@@ -27,6 +27,8 @@ pub struct Ask<'a> {
     pub instead_of: Option<ReservationId>,
     /// The first eight bytes of its id: where a restart's search for a host would begin.
     pub seed: u64,
+    /// It was lost with a host: what its cluster keeps was kept for it.
+    pub recovers: bool,
 }
 
 impl<'a> Ask<'a> {
@@ -35,8 +37,7 @@ impl<'a> Ask<'a> {
         let PlacementWish { demand, labels } = wish;
         let pinned = demand.datastore.filter(|_| demand.disk > Bytes::ZERO);
         let delta = pinned.map_or(Delta::Anywhere, Delta::New);
-        let load = Load::Now;
-        Ask { endpoint, demand, labels, image: None, delta, load, instead_of: None, seed: 0 }
+        Ask { delta, ..Ask::run(endpoint, demand, labels, None) }
     }
 
     /// For a create: a datastore, and a host that could ever take it.
@@ -47,7 +48,8 @@ impl<'a> Ask<'a> {
         image: Option<&'a BTreeSet<DatastoreId>>,
     ) -> Ask<'a> {
         let delta = demand.datastore.map_or(Delta::Anywhere, Delta::New);
-        Ask { endpoint, demand, labels, image, delta, load: Load::Ever, instead_of: None, seed: 0 }
+        let (load, recovers) = (Load::Ever, false);
+        Ask { endpoint, demand, labels, image, delta, load, instead_of: None, seed: 0, recovers }
     }
 
     /// For a start: a host that reaches the delta on `datastore`.
@@ -58,8 +60,7 @@ impl<'a> Ask<'a> {
         image: Option<&'a BTreeSet<DatastoreId>>,
         datastore: DatastoreId,
     ) -> Ask<'a> {
-        let delta = Delta::Placed(datastore);
-        Ask { endpoint, demand, labels, image, delta, load: Load::Now, instead_of: None, seed: 0 }
+        Ask { delta: Delta::Placed(datastore), ..Ask::run(endpoint, demand, labels, image) }
     }
 
     /// For both at once: which datastore and which host, were it created and started now.
@@ -70,6 +71,23 @@ impl<'a> Ask<'a> {
         image: Option<&'a BTreeSet<DatastoreId>>,
     ) -> Ask<'a> {
         Ask { load: Load::Now, ..Ask::create(endpoint, demand, labels, image) }
+    }
+
+    /// For what a container VM waits for: a datastore, or a host if it has that.
+    pub fn of_container(fleet: &'a Fleet, vm: &'a ContainerVm) -> Ask<'a> {
+        let (endpoint, demand, labels) = (vm.endpoint(), &vm.spec.demand, vm.labels());
+        let image = fleet.image_datastores(vm);
+        let ask = match vm.datastore {
+            None => Ask::create(endpoint, demand, labels, image),
+            Some(datastore) => Ask::start(endpoint, demand, labels, image, datastore),
+        };
+        let recovers = fleet.is_recovering(vm.id);
+        Ask { instead_of: vm.reservation, recovers, ..ask }.with_id(vm.id.as_bytes())
+    }
+
+    /// Whether it must leave alone what clusters keep for the loss of hosts.
+    pub fn is_under_admission(&self) -> bool {
+        self.load == Load::Now && !self.recovers
     }
 
     /// The same, for what has this id.
@@ -117,6 +135,7 @@ impl<'a> Ask<'a> {
             disks: Disks::Anywhere,
             numa: None,
             load: self.load,
+            recovers: self.recovers,
         }
     }
 }

@@ -4,7 +4,7 @@
 //! on its way; it speaks of the fleet that it is given.
 
 use super::keeping::Keeping;
-use super::{Ask, Load, datastore, relax};
+use super::{Ask, datastore, relax};
 use crate::fleet::Fleet;
 use crate::fleet::rules::Matched;
 use berth_model::explanation::{Refusal, Relaxation};
@@ -23,10 +23,8 @@ pub fn explain(fleet: &Fleet, ask: &Ask<'_>, hosts_max: usize) -> Explanation {
     let matched = ask.matched(&fleet);
     let wish = ask.wish(&matched);
     let mut explanation = Explanation::default();
-    let mut keeping = match ask.load {
-        Load::Now => Keeping::of(&fleet),
-        Load::Ever => Keeping::default(),
-    };
+    let mut keeping =
+        if ask.is_under_admission() { Keeping::of(&fleet) } else { Keeping::default() };
     let mut kept_from = 0_u32;
     for host in fleet.hosts() {
         let judged = fleet.admit(host, &wish).and_then(|()| {

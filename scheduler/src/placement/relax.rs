@@ -10,6 +10,7 @@ use super::{Ask, Delta, FILTERS, Load, Mirror, Wish};
 use crate::fleet::Fleet;
 use crate::fleet::rules::Matched;
 use berth_model::explanation::{Refusal, Relaxation};
+use berth_model::network::NETWORKS_LABEL;
 use berth_model::rejection::QuotaKind;
 use berth_model::volume::VOLUMES_LABEL;
 use berth_model::{Bytes, Demand, EndpointId, Filter, Host, HostId, MilliCpus, Scope};
@@ -274,7 +275,9 @@ fn given_up(ask: &Ask<'_>) -> Vec<(Demand, Delta, Relaxation)> {
         fewer.networks.remove(network);
         freer.push((fewer, ask.delta, Relaxation::WithoutNetwork(network.clone())));
     }
-    for name in demand.host_labels.keys().filter(|name| *name != VOLUMES_LABEL) {
+    // These follow from what the container has.
+    let is_wish = |name: &&String| *name != VOLUMES_LABEL && *name != NETWORKS_LABEL;
+    for name in demand.host_labels.keys().filter(is_wish) {
         let mut fewer = demand.clone();
         fewer.host_labels.remove(name);
         freer.push((fewer, ask.delta, Relaxation::WithoutLabel { name: name.clone() }));

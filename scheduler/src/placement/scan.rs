@@ -11,7 +11,9 @@ use crate::fleet::{Fleet, HostLoad};
 use berth_model::cluster::Strategy;
 use berth_model::host::NumaNodes;
 use berth_model::reservation::{Place, Victim};
-use berth_model::{Datastore, DatastoreId, Host, ReservationId, RuleKind, Scope};
+use berth_model::{
+    Datastore, DatastoreId, Host, HostId, ReservationId, Resources, RuleKind, Scope,
+};
 use std::cmp::Reverse;
 
 /// The best host, and the best datastores on it. One that takes over a reservation gets the place
@@ -20,18 +22,26 @@ pub fn decide(fleet: &Fleet, guides: &Guides, ask: &Ask<'_>) -> Option<Place> {
     if let Some(id) = ask.instead_of.filter(|id| fleet.reservation(*id).is_some()) {
         return decide_on_reservation(fleet, ask, id);
     }
+    decide_among(fleet, guides, ask, |_| true)
+}
+
+/// The best of the hosts that are `wanted`, whatever a reservation holds.
+pub fn decide_among(
+    fleet: &Fleet,
+    guides: &Guides,
+    ask: &Ask<'_>,
+    wanted: impl Fn(HostId) -> bool,
+) -> Option<Place> {
     let matched = ask.matched(fleet);
     let wish = ask.wish(&matched);
-    let admitted = fleet.hosts().filter(|host| fleet.admit(host, &wish).is_ok());
+    let admitted = fleet.hosts().filter(|host| wanted(host.id) && fleet.admit(host, &wish).is_ok());
     let scored = admitted.filter_map(|host| {
         let chosen = datastore::choose(fleet, host, ask, &matched)?;
         let score = host_score(fleet, guides, host, ask, &matched, &chosen);
         Some((score.key(), score::host_order(host), host, chosen))
     });
-    let mut keeping = match ask.load {
-        Load::Now => Keeping::of(fleet),
-        Load::Ever => Keeping::default(),
-    };
+    let mut keeping =
+        if ask.is_under_admission() { Keeping::of(fleet) } else { Keeping::default() };
     let (_, _, host, chosen) = if keeping.is_empty() {
         scored.min_by_key(|(key, order, ..)| (*key, *order))?
     } else {
@@ -92,19 +102,23 @@ fn host_score(
     matched: &Matched,
     chosen: &Chosen,
 ) -> Score {
-    let strategy = fleet.cluster(host.cluster).map(|cluster| cluster.policy.strategy);
-    let HostLoad { charged, placed, .. } = fleet.load_of_host(host);
-    let fill = Fill { limit: fleet.limit_of_host(host), charged, placed };
-    let charge = ask.demand.charge(host.facts.vm_overhead);
-    let rank = strategy.unwrap_or(Strategy::Spread).into();
-    let score = Score::of(rank, guides.of(host.cluster), &fill, charge);
+    let score = fill_score(fleet, guides, host, ask.demand.charge(host.facts.vm_overhead));
     let rule_penalty = penalty(fleet, host, ask, matched).saturating_add(chosen.penalty);
     Score { rule_penalty, ..score }
 }
 
+/// By the strategy of its cluster alone.
+pub(crate) fn fill_score(fleet: &Fleet, guides: &Guides, host: &Host, charge: Resources) -> Score {
+    let strategy = fleet.cluster(host.cluster).map(|cluster| cluster.policy.strategy);
+    let HostLoad { charged, placed, .. } = fleet.load_of_host(host);
+    let fill = Fill { limit: fleet.limit_of_host(host), charged, placed };
+    let rank = strategy.unwrap_or(Strategy::Spread).into();
+    Score::of(rank, guides.of(host.cluster), &fill, charge)
+}
+
 /// What preferred rules say against the host, its datastores apart. A create asks only those that
 /// count nothing.
-fn penalty(fleet: &Fleet, host: &Host, ask: &Ask<'_>, matched: &Matched) -> u32 {
+pub(crate) fn penalty(fleet: &Fleet, host: &Host, ask: &Ask<'_>, matched: &Matched) -> u32 {
     let wish = ask.wish(matched);
     let costs = matched.preferred.iter().map(|spoken| {
         let broken = match spoken.scope() {
@@ -154,10 +168,11 @@ fn datastore_score(
     }
     let charged = (datastore.charged + ask.demand.disk).0;
     let limit = fleet.limit_of_datastore(datastore).0;
+    let shared = ask.demand.host.is_none() && DatastoreScore::is_shared(fleet, datastore);
     (hosts > 0).then(|| DatastoreScore {
         rule_penalty: datastore::penalty(fleet, datastore, &wish),
         crowded,
-        hosts: Reverse(hosts),
+        hosts: Reverse(hosts + u32::from(shared)),
         load: DatastoreScore::load(charged, limit),
         datastore: datastore.id,
     })

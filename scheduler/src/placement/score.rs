@@ -24,9 +24,10 @@
 //! to fill them, who balances wants only what fits well. Scores of different strategies are never
 //! compared otherwise.
 
+use crate::fleet::Fleet;
 use crate::packing::Guide;
 use berth_model::cluster::Strategy;
-use berth_model::{ClusterId, DatastoreId, Host, HostId, Resources};
+use berth_model::{ClusterId, Datastore, DatastoreId, FeatureLevel, Host, HostId, Resources};
 use std::cmp::Reverse;
 
 /// The largest penalty that counts: sixteen broken rules of the highest weight.
@@ -132,7 +133,7 @@ pub struct DatastoreScore {
     pub rule_penalty: u32,
     /// No host that reaches it has room at the moment.
     pub crowded: bool,
-    /// The more hosts, the more places to start it again.
+    /// The more hosts, the more places to start it again. See [`Self::is_shared`].
     pub hosts: Reverse<u32>,
     /// What would be charged, of what may be.
     pub load: u32,
@@ -144,6 +145,12 @@ impl DatastoreScore {
     /// The load of a datastore with `charged` of `limit`, in 2^24ths.
     pub fn load(charged: u64, limit: u64) -> u32 {
         share(charged, limit, STORE_ONE)
+    }
+
+    /// A delta there outlives its host. For a create that counts as one host more, so that it is not put on a
+    /// local datastore only because the others are away at the moment.
+    pub fn is_shared(fleet: &Fleet, datastore: &Datastore) -> bool {
+        datastore.hosts.len() > 1 && fleet.feature_level() >= FeatureLevel::AVAILABILITY
     }
 
     /// The same order in one word, ties left open; below `u64::MAX`, which means refused.

@@ -2,24 +2,26 @@
 //!
 //! Promises: each plan is exact: its decisions were made on the fleet as it will be once those
 //! before them, and those of plans that are still open, have been applied. By priority, then in
-//! turn between endpoints, then by age. What was refused is decided again only when something of
+//! turn between endpoints, then by age; those that must share a host at once. What was refused is decided again only when something of
 //! the kind that refused it has changed, one of each class at a time; its refusal is proposed only
 //! if it reads differently from the recorded one. Everything here can be lost at any time: a fresh
 //! planner decides the same.
 
+use super::company::{self, Companies};
 use super::displacing::Displacing;
 use super::draft::{
     Class, Draft, Open, OpenItem, Order, class_of, has_left, is_unplaced, order_of,
-    recorded_refusal, shows,
+    recorded_refusal, shows, start_at,
 };
 use super::fair::FairQueue;
 use super::hopes::{Hopes, Kinds};
 use super::parked::{Parked, Refused};
+use super::relocating::after_failures;
 use super::{Plan, Share};
 use crate::fleet::Fleet;
 use crate::placement::{Ask, Mirror, Ticket};
 use berth_model::command::{Decision, PlaceItem};
-use berth_model::{ContainerId, ContainerVm, Rejection};
+use berth_model::{ContainerId, ContainerVm, Place, Rejection};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -263,29 +265,21 @@ impl Planner {
     fn decide(&mut self, vm: &ContainerVm, waiting: Waiting, draft: &mut Draft) -> bool {
         self.refresh();
         let Some(mirror) = &mut self.mirror else { return false };
-        let image = draft.fleet.image(vm.endpoint(), vm.spec.image).map(|image| &image.datastores);
-        let (demand, labels) = (&vm.spec.demand, vm.labels());
+        let ask = Ask::of_container(&draft.fleet, vm);
         let decided = match vm.datastore {
-            None => {
-                let ask = Ask::create(vm.endpoint(), demand, labels, image);
-                let ask = Ask { instead_of: vm.reservation, ..ask }.with_id(vm.id.as_bytes());
-                mirror.decide_datastore(&ask).map(|datastore| {
-                    let ticket = mirror.take_datastore(&ask, datastore);
-                    (Decision::Datastore(datastore), ticket)
-                })
-            }
-            Some(datastore) => {
-                let ask = Ask::start(vm.endpoint(), demand, labels, image, datastore);
-                let ask = Ask { instead_of: vm.reservation, ..ask }.with_id(vm.id.as_bytes());
-                if let Some(place) = mirror.decide(&ask) {
-                    let epoch = draft.fleet.incarnation().epoch_after(vm.epoch);
-                    let (host, numa) = (place.host, place.numa);
-                    let decision = if numa.is_empty() {
-                        Decision::Host { host, epoch }
-                    } else {
-                        Decision::Bound { host, epoch, numa }
-                    };
-                    Some((decision, mirror.take(&ask, &place)))
+            None => mirror.decide_datastore(&ask).map(|datastore| {
+                let ticket = mirror.take_datastore(&ask, datastore);
+                (Decision::Datastore(datastore), ticket)
+            }),
+            Some(_) => {
+                if let Some(place) =
+                    after_failures(mirror, &ask, vm).or_else(|| mirror.decide(&ask))
+                {
+                    if company::is_first(&draft.fleet, &mirror.matched(&ask)) {
+                        self.decide_company(vm, place, &waiting, draft);
+                        return true;
+                    }
+                    Some((start_at(&draft.fleet, vm, &place), mirror.take(&ask, &place)))
                 } else {
                     let displaced = mirror.displace(&ask).filter(|(place, _)| {
                         self.displacing.may_begin(place.host) && !draft.displaces_on(place.host)
@@ -308,8 +302,56 @@ impl Planner {
         }
     }
 
+    /// For one that others have to follow, and that would go to `best` if it were alone. They are decided with it,
+    /// before anything else takes their room.
+    fn decide_company(
+        &mut self,
+        vm: &ContainerVm,
+        best: Place,
+        waiting: &Waiting,
+        draft: &mut Draft,
+    ) {
+        let fleet = Arc::clone(&draft.fleet);
+        let mut all = draft.companies.get_or_insert_with(|| Companies::of(&fleet)).take(&fleet, vm);
+        all.retain(|id| !self.busy.contains_key(id));
+        let Some(mirror) = &mut self.mirror else { return };
+        let (ask, mut place) = (Ask::of_container(&fleet, vm), best);
+        if all.len() > 1 {
+            let ahead = draft.ahead(&self.open);
+            let takes_all = |host| company::takes_all(ahead, host, &all);
+            if !takes_all(place.host) {
+                place = mirror.decide_among(&ask, takes_all).unwrap_or(place);
+            }
+        }
+        let ticket = mirror.take(&ask, &place);
+        self.add(draft, vm, start_at(&fleet, vm, &place), Some(ticket), waiting.since);
+        self.ask_next(waiting.class.as_ref());
+        for other in all.iter().skip(1).filter_map(|id| fleet.container(*id)) {
+            let is_queued = self.share.holds(other.id)
+                && !self.parked_in.contains_key(&other.id)
+                && !self.displacing.waits(other.id);
+            let is_next = other.spec.demand.priority >= vm.spec.demand.priority;
+            let ask = Ask::of_container(&fleet, other);
+            if is_queued
+                && is_next
+                && draft.items.len() < ITEMS_MAX
+                && let Some(mirror) = &mut self.mirror
+                && let Some(place) = mirror.decide(&ask)
+            {
+                let ticket = mirror.take(&ask, &place);
+                self.add(
+                    draft,
+                    other,
+                    start_at(&fleet, other, &place),
+                    Some(ticket),
+                    waiting.since,
+                );
+            }
+        }
+    }
+
     fn refuse(&mut self, vm: &ContainerVm, waiting: Waiting, draft: &mut Draft) -> bool {
-        let class = waiting.class.clone().unwrap_or_else(|| Arc::new(class_of(vm)));
+        let class = waiting.class.clone().unwrap_or_else(|| Arc::new(class_of(&draft.fleet, vm)));
         let explanation = match draft.explained.get(&class) {
             Some(explanation) => explanation.clone(),
             None if draft.explained.len() == EXPLANATIONS_MAX => {

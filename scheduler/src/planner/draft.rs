@@ -1,10 +1,11 @@
 //! A plan in the making, and what is known of container VMs that wait.
 
+use super::company::Companies;
 use crate::fleet::Fleet;
 use crate::placement::{Ask, Ticket, explain};
 use berth_model::command::{Decision, PlaceItem};
 use berth_model::{
-    ContainerId, ContainerVm, DatastoreId, Demand, EndpointId, Explanation, HostId, ImageId,
+    ContainerId, ContainerVm, DatastoreId, Demand, EndpointId, Explanation, HostId, ImageId, Place,
     ReservationId, VmState,
 };
 use std::collections::BTreeMap;
@@ -23,6 +24,7 @@ pub(super) struct Class {
     demand: Demand,
     labels: BTreeMap<String, String>,
     reservation: Option<ReservationId>,
+    recovers: bool,
 }
 
 /// A plan whose outcome is not known yet.
@@ -36,6 +38,16 @@ pub(super) struct OpenItem {
     pub item: PlaceItem,
     pub ticket: Option<Ticket>,
     pub since: u64,
+}
+
+/// For one that is to start there.
+pub(super) fn start_at(fleet: &Fleet, vm: &ContainerVm, place: &Place) -> Decision {
+    let (host, numa, epoch) = (place.host, place.numa, fleet.incarnation().epoch_after(vm.epoch));
+    if numa.is_empty() {
+        Decision::Host { host, epoch }
+    } else {
+        Decision::Bound { host, epoch, numa }
+    }
 }
 
 /// Whether the fleet shows this decision: it, or something after it, was applied.
@@ -65,7 +77,9 @@ pub(super) struct Draft {
     pub refusals: Vec<Explanation>,
     pub more: bool,
     pub explained: BTreeMap<Arc<Class>, Explanation>,
-    /// The fleet with everything open applied; made when an explanation needs it.
+    /// Made when the first of a company is decided.
+    pub companies: Option<Companies>,
+    /// The fleet with everything open applied; made when an explanation or a company needs it.
     ahead: Option<Fleet>,
 }
 
@@ -78,6 +92,7 @@ impl Draft {
             refusals: Vec::new(),
             more: false,
             explained: BTreeMap::new(),
+            companies: None,
             ahead: None,
         }
     }
@@ -97,22 +112,19 @@ impl Draft {
     }
 
     pub fn explain(&mut self, open: &BTreeMap<u64, Open>, vm: &ContainerVm) -> Explanation {
-        let ahead = self.ahead.get_or_insert_with(|| {
+        let ahead = self.ahead(open);
+        explain(ahead, &Ask::of_container(ahead, vm), Explanation::HOSTS_MAX)
+    }
+
+    pub fn ahead(&mut self, open: &BTreeMap<u64, Open>) -> &Fleet {
+        self.ahead.get_or_insert_with(|| {
             let mut ahead = Fleet::clone(&self.fleet);
             let before = open.values().flat_map(|open| &open.items).chain(&self.items);
             for open in before {
                 let _ = ahead.place_at(ahead.index(), open.item.clone());
             }
             ahead
-        });
-        let image = ahead.image(vm.endpoint(), vm.spec.image).map(|image| &image.datastores);
-        let (demand, labels) = (&vm.spec.demand, vm.labels());
-        let ask = match vm.datastore {
-            None => Ask::create(vm.endpoint(), demand, labels, image),
-            Some(datastore) => Ask::start(vm.endpoint(), demand, labels, image, datastore),
-        };
-        let ask = Ask { instead_of: vm.reservation, ..ask }.with_id(vm.id.as_bytes());
-        explain(ahead, &ask, Explanation::HOSTS_MAX)
+        })
     }
 }
 
@@ -135,7 +147,7 @@ pub(super) fn recorded_refusal(vm: &ContainerVm) -> Option<&Explanation> {
     }
 }
 
-pub(super) fn class_of(vm: &ContainerVm) -> Class {
+pub(super) fn class_of(fleet: &Fleet, vm: &ContainerVm) -> Class {
     Class {
         endpoint: vm.endpoint(),
         image: vm.spec.image,
@@ -143,5 +155,6 @@ pub(super) fn class_of(vm: &ContainerVm) -> Class {
         demand: vm.spec.demand.clone(),
         labels: vm.labels().clone(),
         reservation: vm.reservation,
+        recovers: fleet.is_recovering(vm.id),
     }
 }

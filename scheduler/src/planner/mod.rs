@@ -9,6 +9,7 @@
 //! Promises: a plan is exact for the fleet that it was made on and what its own planner has under
 //! way. Does not: propose, or read a clock; actors do, and apply has the last word.
 
+mod company;
 mod containers;
 mod displacing;
 mod draft;
@@ -16,6 +17,7 @@ mod fair;
 mod hopes;
 mod parked;
 pub mod placing;
+mod relocating;
 #[cfg(test)]
 mod tests;
 

@@ -1,6 +1,7 @@
 //! Plans as text, for people to judge, what a planner remembers, and plans of random fleets that
 //! apply takes whole.
 
+mod availability;
 mod random;
 mod volumes;
 

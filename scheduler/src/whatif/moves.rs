@@ -7,7 +7,7 @@
 
 use crate::fleet::Fleet;
 use crate::placement::keeping::{self, Key};
-use crate::placement::{Ask, Delta, Load, Mirror, explain};
+use crate::placement::{Ask, Delta, Mirror, explain};
 use berth_model::cluster::Admission;
 use berth_model::command::{Command, CommandBody, Planned, Principal, Reserve, ReserveItem};
 use berth_model::report::Fact;
@@ -145,17 +145,7 @@ impl Mover {
 
     fn ask(&self) -> Ask<'_> {
         let PlacementWish { demand, labels } = &*self.wish;
-        let (endpoint, delta) = (self.endpoint, self.delta);
-        Ask {
-            endpoint,
-            demand,
-            labels,
-            image: None,
-            delta,
-            load: Load::Now,
-            instead_of: None,
-            seed: 0,
-        }
+        Ask { delta: self.delta, ..Ask::run(self.endpoint, demand, labels, None) }
     }
 }
 
@@ -169,7 +159,8 @@ fn movers(fleet: &Fleet, hosts: &[HostId]) -> Vec<Mover> {
                 (Reverse(vm.spec.demand.priority), vm.meta.created, Subject::ContainerVm(vm.id));
             found.extend(Mover::of_container(vm, *host, fleet).map(|mover| (key, mover)));
         }
-        for held in fleet.host(*host).map_or(&[][..], |host| reservations.on(host)) {
+        let held = fleet.host(*host).map_or(&[][..], |host| reservations.on(host));
+        for held in held.iter().filter(|held| !held.is_for_migration()) {
             let subject = Subject::Reservation(held.id);
             let key = (Reverse(held.wish.demand.priority), held.meta.created, subject);
             let mover = Mover {

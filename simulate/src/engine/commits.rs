@@ -7,7 +7,8 @@ use berth_model::command::{
     Command, CommandBody, NewRule, Planned, Principal, Reserve, ReserveItem,
 };
 use berth_model::{
-    Change, PlacementWish, Rejection, RequestId, ReservationId, RuleId, RuleSpec, Timestamp,
+    Change, FeatureLevel, PlacementWish, Rejection, RequestId, ReservationId, RuleId, RuleSpec,
+    Timestamp,
 };
 use berth_scheduler::Fleet;
 use berth_scheduler::fleet::format::{FormatError, decode_command};
@@ -24,6 +25,15 @@ impl Commits {
     pub fn new(cell: Cell) -> Result<Commits, EngineError> {
         let mut commits = Commits { fleet: Fleet::default(), index: 0 };
         for body in cell.commands() {
+            commits.apply(body)?;
+        }
+        Ok(commits)
+    }
+
+    /// The same at the newest feature level.
+    pub fn founded(cell: Cell) -> Result<Commits, EngineError> {
+        let mut commits = Commits { fleet: Fleet::default(), index: 0 };
+        for body in cell.commands_at(FeatureLevel::NEWEST) {
             commits.apply(body)?;
         }
         Ok(commits)

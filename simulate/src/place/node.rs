@@ -88,6 +88,8 @@ impl Runs {
                         facts.push(Fact::VmExited { container, epoch, exit, finished_at });
                     }
                 }
+                // These hosts do not say that they migrate.
+                Want::Send { .. } | Want::Receive { .. } => {}
                 Want::Discard => {
                     self.running.remove(&container);
                     facts.push(Fact::Discarded { container });
@@ -201,7 +203,9 @@ impl Node {
                 FromScheduler::Assignment(_)
                 | FromScheduler::Heard { .. }
                 | FromScheduler::ReportKept { .. }
-                | FromScheduler::Schedulers(_),
+                | FromScheduler::Schedulers(_)
+                | FromScheduler::Directory(_)
+                | FromScheduler::Watch(_),
             ) => Err(End::Lost("addressed before the welcome".to_owned())),
             None => Err(End::Lost("closed".to_owned())),
         }
@@ -234,7 +238,9 @@ impl Node {
                 Some(
                     FromScheduler::Welcome { .. }
                     | FromScheduler::Heard { .. }
-                    | FromScheduler::Schedulers(_),
+                    | FromScheduler::Schedulers(_)
+                    | FromScheduler::Directory(_)
+                    | FromScheduler::Watch(_),
                 ) => {}
                 Some(FromScheduler::ReportKept { last }) => self.runs.kept(last),
                 Some(FromScheduler::Assignment(update)) => {

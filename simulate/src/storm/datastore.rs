@@ -14,6 +14,8 @@ use std::collections::BTreeMap;
 #[derive(Debug, Default)]
 pub struct Datastore {
     pub runs: BTreeMap<ContainerId, Run>,
+    /// Exit codes of the runs before those, whose files stay as long as their container VM.
+    pub earlier: BTreeMap<(ContainerId, Epoch), i32>,
     /// Disks of volumes, each with the epoch of the latest run that writes it.
     disks: BTreeMap<VolumeId, Epoch>,
 }
@@ -72,7 +74,10 @@ impl Datastore {
             }
         }
         let state = RunState::Live { host, started: false };
-        self.runs.insert(container, Run { epoch, state, mounted: spec.mounted() });
+        let before = self.runs.insert(container, Run { epoch, state, mounted: spec.mounted() });
+        if let Some(Run { epoch, state: RunState::Over { code }, .. }) = before {
+            self.earlier.insert((container, epoch), code);
+        }
     }
 
     /// Why it must not be mounted.

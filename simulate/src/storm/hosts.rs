@@ -7,6 +7,7 @@
 
 use super::datastore::{Datastore, Run, RunState};
 use super::dice::Dice;
+use super::setting;
 use super::time::{MILLISECOND, Micros, SECOND};
 use super::witness::Witness;
 use berth_model::report::Fact;
@@ -205,8 +206,11 @@ impl Host {
                 self.next_scheduler = leader.unwrap_or(self.next_scheduler);
             }
             FromScheduler::Refused { .. } => self.lose_session(),
-            // Where simulated schedulers are, the world knows.
-            FromScheduler::Heard { .. } | FromScheduler::Schedulers(_) => {}
+            // Where simulated schedulers are, the world knows, and there are no switches.
+            FromScheduler::Heard { .. }
+            | FromScheduler::Schedulers(_)
+            | FromScheduler::Directory(_)
+            | FromScheduler::Watch(_) => {}
             FromScheduler::ReportKept { last } => {
                 self.outbox.keep(last);
                 if self.roll.take_if(|roll| *roll <= last).is_some() {
@@ -311,6 +315,10 @@ impl Host {
         around: &mut Around<'_>,
         output: &mut NodeOutput,
     ) {
+        // An assignment may be on its way while the end that an earlier node process told has its effect.
+        if let Some(code) = around.datastore.earlier.get(&(container, epoch)).copied() {
+            return self.ended(container, epoch, code, around.now);
+        }
         let known = around.datastore.runs.get(&container).cloned();
         if let Some(Run { epoch: before, state, mounted }) = known {
             match state {
@@ -340,6 +348,12 @@ impl Host {
             }
         }
         around.datastore.begin(container, epoch, self.id, spec, around.witness);
+        let nics = spec.network.attachments().into_iter().flat_map(|own| &own.nics);
+        let leased = nics.filter_map(|nic| {
+            let (network, address) = (nic.network, setting::leased(nic)?);
+            Some(Fact::NicLeased { container, epoch, network, address })
+        });
+        self.outbox.post(leased);
         let boots = around.now + around.dice.within(100 * MILLISECOND..3 * SECOND + self.slow);
         output.later.push((boots, RunEvent { container, epoch, ends: None }));
         // Some run for ever; none ends by itself once the storm is over.

@@ -13,6 +13,15 @@ use std::time::Duration;
 pub fn run_many(
     seeds: Range<u64>,
     steps: u64,
+    tell: impl FnMut(Report) -> bool,
+) -> Result<Duration, berth_metrics::Error> {
+    run_many_of(run, seeds, steps, tell)
+}
+
+pub(super) fn run_many_of(
+    run: fn(Options, Trace) -> Result<Report, berth_metrics::Error>,
+    seeds: Range<u64>,
+    steps: u64,
     mut tell: impl FnMut(Report) -> bool,
 ) -> Result<Duration, berth_metrics::Error> {
     let began = crate::clock::now();

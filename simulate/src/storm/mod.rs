@@ -13,6 +13,9 @@
 //! that actors take between those parts. Disks of volumes have no lock, so that the fleet alone must keep
 //! their writers apart.
 //!
+//! That storm is about the group of schedulers. Each seed has a second one, [`outage`], about hosts that are
+//! fenced and container VMs that move.
+//!
 //! Promises: the same seed gives the same run, to the last byte of its trace. A panic of what ships is
 //! a run that failed.
 //! Does not: run the log on its real file format but in half of all seeds, or lose some of what a disk
@@ -29,6 +32,7 @@ mod invariants;
 mod lies;
 mod many;
 mod network;
+pub mod outage;
 mod register;
 mod scheduler;
 mod sessions;
@@ -49,6 +53,7 @@ use berth_metrics::scheduler::SchedulerMetrics;
 use berth_model::{CommandBody, HostState, VmState, VolumeState};
 use scheduler::Metrics;
 use serde::Serialize;
+use std::any::Any;
 use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use time::{Micros, SECOND};
@@ -72,7 +77,7 @@ pub struct Report {
     pub verdict: Verdict,
     pub steps: u64,
     pub faults: u64,
-    /// Of the last state, in hexadecimal digits.
+    /// Of the last states, in hexadecimal digits.
     pub state_hash: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
@@ -85,8 +90,23 @@ pub enum Verdict {
     Fail,
 }
 
-/// Runs one seed.
+/// Runs both storms of one seed; the first that fails is the last in the trace.
 pub fn run(options: Options, trace: Trace) -> Result<Report, berth_metrics::Error> {
+    let outage::Outcome { report: outages, trace, .. } = outage::run(options, None, trace);
+    if outages.verdict == Verdict::Fail {
+        return Ok(outages);
+    }
+    let group = run_group(options, trace)?;
+    let bits = |report: &Report| u64::from_str_radix(&report.state_hash, 16).unwrap_or_default();
+    Ok(Report {
+        steps: outages.steps + group.steps,
+        faults: outages.faults + group.faults,
+        state_hash: format!("{:016x}", bits(&outages) ^ bits(&group)),
+        ..group
+    })
+}
+
+fn run_group(options: Options, trace: Trace) -> Result<Report, berth_metrics::Error> {
     let registry = Registry::new();
     let metrics = Metrics {
         raft: RaftMetrics::register(&registry)?,
@@ -96,10 +116,7 @@ pub fn run(options: Options, trace: Trace) -> Result<Report, berth_metrics::Erro
     let mut steps = 0;
     let passed = catch_unwind(AssertUnwindSafe(|| pass(&mut world, options.steps, &mut steps)));
     if let Err(panic) = passed {
-        // Where it happened was printed.
-        let said = panic.downcast_ref::<String>().map(String::as_str);
-        let said = said.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or_default();
-        world.witness.object(|| format!("panicked: {said}"));
+        world.witness.object(|| format!("panicked: {}", said_by(panic.as_ref())));
     }
     if let Some(trouble) = world.clients.register.trouble() {
         world.witness.object(|| trouble);
@@ -114,6 +131,12 @@ pub fn run(options: Options, trace: Trace) -> Result<Report, berth_metrics::Erro
         state_hash: format!("{:016x}", truth.fleet.state_hash()),
         reason,
     })
+}
+
+/// Where it happened was printed.
+fn said_by(panic: &(dyn Any + Send)) -> &str {
+    let said = panic.downcast_ref::<String>().map(String::as_str);
+    said.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or_default()
 }
 
 /// The storm, and the calm after it, until all has healed or something is wrong. Counts its steps.

@@ -111,6 +111,8 @@ impl Sessions {
             FromNode::Heartbeat { .. }
             | FromNode::Obeyed { .. }
             | FromNode::Facts(_)
+            | FromNode::Sightings(_)
+            | FromNode::Usage(_)
             | FromNode::Register { .. } => {}
         }
     }

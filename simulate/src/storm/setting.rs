@@ -1,25 +1,29 @@
 //! What every storm begins with: a few hosts on one shared datastore, a tenant with a quota, a rule,
-//! and the shapes that clients ask for. Beside it, rules that operators make later, and volumes. Most cells
-//! are founded as this build does it, some as the first release did.
+//! and the shapes that clients ask for. Beside it, rules that operators make later, volumes and networks.
+//! Most cells are founded as this build does it, some as the first release did.
 
 use super::register::{REGISTER, REGISTER_NAME};
 use crate::cell::{CLUSTER, ENDPOINT, ENDPOINT_NAME, facts, host_id};
-use berth_model::command::{Bootstrap, CommandBody, NewContainer, NewImage, NewRule, NewVolume};
+use berth_model::command::{
+    Bootstrap, CommandBody, NewContainer, NewImage, NewNetwork, NewRule, NewVolume,
+};
 use berth_model::container::{ContainerSpec, NetworkMode};
 use berth_model::endpoint::EndpointDefaults;
 use berth_model::host::DatastoreFacts;
 use berth_model::image::ImageConfig;
+use berth_model::network::{ADDRESSES_LABEL, MTU, NETWORKS_LABEL, Outer, SWITCH_LABEL};
 use berth_model::rule::{HostSelector, Term};
 use berth_model::volume::{DEFAULT_STORE, KNOWN, Mount, StorePlace, VOLUMES_LABEL};
 use berth_model::{
     Bytes, CellId, ClusterId, ClusterPolicy, ContainerId, DatastoreId, Demand, FeatureLevel,
-    HostFacts, HostId, ImageId, MilliCpus, Permille, PlacementWish, Quota, Resources,
-    RestartPolicy, RuleId, RuleKind, RuleSpec, Scope, Selector, Strength, Timestamp, VolumeId,
-    VolumeMount, VolumePlace, VolumeStore,
+    HostFacts, HostId, ImageId, MilliCpus, NetworkId, Nic, Permille, PlacementWish, Protocol,
+    PublishedPort, Quota, Rates, Resources, RestartPolicy, RuleId, RuleKind, RuleSpec, Scope,
+    Selector, Strength, Subnet, SwitchAddress, Timestamp, Trust, VolumeId, VolumeMount,
+    VolumePlace, VolumeStore,
 };
 use berth_raft::Options;
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 
 pub const HOSTS: u32 = 4;
@@ -36,6 +40,11 @@ const FLASH: &str = "flash";
 pub const RULES: u64 = 4;
 /// Names of volumes. Each may be had by another volume once the one before it was removed.
 pub const VOLUMES: [&str; 4] = ["data", "files", "cache", "queue"];
+/// Names of networks, each of which has room for five container VMs. The last is one of the
+/// building.
+pub const NETWORKS: [&str; 3] = ["front", "back", UPLINK];
+/// Every host reaches it.
+const UPLINK: &str = "lan";
 /// One in so many cells is as old as the first release, until somebody raises its feature level.
 const OLD_SHARE: u64 = 4;
 /// All replicas are of one build, so one speaks for all.
@@ -57,6 +66,11 @@ pub fn host(number: u32) -> HostFacts {
     };
     facts.datastores.insert(DATASTORE, datastore);
     facts.labels.insert(VOLUMES_LABEL.to_owned(), KNOWN.to_owned());
+    facts.labels.insert(NETWORKS_LABEL.to_owned(), KNOWN.to_owned());
+    let switch = SwitchAddress { address: address(number.into()), key: [number as u8; 32] };
+    facts.labels.insert(SWITCH_LABEL.to_owned(), switch.to_string());
+    facts.labels.insert(ADDRESSES_LABEL.to_owned(), format!("192.0.2.{number}"));
+    facts.supply.networks.insert(UPLINK.to_owned());
     if number.is_multiple_of(2) {
         facts.labels.insert(FLASH.to_owned(), "yes".to_owned());
     }
@@ -168,6 +182,65 @@ pub fn volume(id: VolumeId, name: &str) -> CommandBody {
         epoch: None,
         snapshots: Vec::new(),
     }))
+}
+
+/// The one of [`NETWORKS`] that has this place there. Its id decides who may speak there, and who
+/// gives addresses.
+pub fn network(id: NetworkId, place: usize) -> CommandBody {
+    let [drawn, server, ..] = *id.as_bytes();
+    let uplink = NETWORKS[place].to_owned();
+    let outer = Outer { uplink, dhcp: server.is_multiple_of(2), dns: Vec::new() };
+    CommandBody::CreateNetwork(Box::new(NewNetwork {
+        id,
+        name: NETWORKS[place].to_owned(),
+        subnet: Some(Subnet { address: Ipv4Addr::new(10, place as u8, 0, 0), prefix: 29 }),
+        gateway: None,
+        range: None,
+        reserved: BTreeMap::new(),
+        internal: false,
+        mtu: MTU,
+        options: BTreeMap::new(),
+        labels: BTreeMap::new(),
+        trust: Trust::ALL[usize::from(drawn) % Trust::ALL.len()],
+        subnet6: None,
+        outer: Some(outer).filter(|outer| outer.uplink == UPLINK),
+    }))
+}
+
+/// With any address that is free.
+pub fn nic(network: NetworkId) -> Nic {
+    Nic {
+        network,
+        address: Ipv4Addr::UNSPECIFIED,
+        fixed: false,
+        mac: [0; 6],
+        slot: 0,
+        aliases: Vec::new(),
+        links: Vec::new(),
+        priority: 0,
+        found: None,
+        rates: Rates::default(),
+        trust: None,
+    }
+}
+
+/// What a server of the building gives a NIC, if one does. It has few, and may give one to two.
+pub fn leased(nic: &Nic) -> Option<Ipv4Addr> {
+    let network = nic.found.as_deref()?;
+    let is_served = network.outer.as_ref().is_some_and(|outer| outer.dhcp);
+    let first = u32::from(network.gateway) + 1;
+    is_served.then(|| Ipv4Addr::from(first + u32::from(nic.mac[1] % 5)))
+}
+
+/// One of the two ports that container VMs compete for.
+pub fn port() -> PublishedPort {
+    PublishedPort {
+        protocol: Protocol::Tcp,
+        port: 80,
+        address: Ipv4Addr::UNSPECIFIED,
+        among: (8000, 8001),
+        taken: 0,
+    }
 }
 
 fn labels(alone: bool) -> BTreeMap<String, String> {

@@ -1,21 +1,28 @@
-//! Storms pass, repeat themselves, and find what is planted.
+//! Storms of the group pass, repeat themselves, and find what is planted.
 
+use super::many::run_many_of;
 use super::*;
 use berth_model::FeatureLevel;
 use berth_wire::planted::{self, Bug};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-const STEPS: u64 = 10_000;
+pub(super) const STEPS: u64 = 10_000;
 /// A bug that is not found in so many storms counts as not found.
 const SEEDS_MAX: u64 = 1_000;
 
 fn storm(seed: u64) -> Report {
-    run(Options { seed, steps: STEPS }, Trace::default()).unwrap()
+    run_group(Options { seed, steps: STEPS }, Trace::default()).unwrap()
 }
 
 #[derive(Clone, Default)]
-struct Paper(Arc<Mutex<Vec<u8>>>);
+pub(super) struct Paper(Arc<Mutex<Vec<u8>>>);
+
+impl Paper {
+    pub fn text(&self) -> String {
+        String::from_utf8(self.0.lock().unwrap().clone()).unwrap()
+    }
+}
 
 impl std::io::Write for Paper {
     fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
@@ -30,9 +37,8 @@ impl std::io::Write for Paper {
 /// A storm with its trace.
 fn told(seed: u64) -> (Report, String) {
     let paper = Paper::default();
-    let report = run(Options { seed, steps: STEPS }, Trace::to(paper.clone())).unwrap();
-    let text = String::from_utf8(paper.0.lock().unwrap().clone()).unwrap();
-    (report, text)
+    let report = run_group(Options { seed, steps: STEPS }, Trace::to(paper.clone())).unwrap();
+    (report, paper.text())
 }
 
 #[test]
@@ -49,8 +55,17 @@ fn one_seed_is_one_run_to_the_last_byte() {
 }
 
 #[test]
-fn volumes_come_and_go_in_storms() {
-    let mut wanted = vec!["create_volume", "resize_volume", "remove_volume", "volume_gone"];
+fn volumes_and_networks_come_and_go_in_storms() {
+    let mut wanted = vec![
+        "create_volume",
+        "resize_volume",
+        "remove_volume",
+        "volume_gone",
+        "create_network",
+        "remove_network",
+        "connect_container",
+        "disconnect_container",
+    ];
     for seed in 1..50 {
         let (_, text) = told(seed);
         wanted.retain(|name| !text.contains(&format!(": {name} done")));
@@ -93,14 +108,14 @@ fn a_panic_is_a_run_that_failed() {
             Ok(())
         }
     }
-    let report = run(Options { seed: 1, steps: STEPS }, Trace::to(Rock)).unwrap();
+    let report = run_group(Options { seed: 1, steps: STEPS }, Trace::to(Rock)).unwrap();
     assert_eq!(report.verdict, Verdict::Fail);
     assert_eq!(report.reason.as_deref(), Some("panicked: a rock takes no ink"));
 }
 
 /// The same storms each time, so that a change is judged by what it does; with `BERTH_LONG=1` others in
 /// every run, to find what nobody knows yet. `BERTH_SEED` repeats one.
-fn first_seed(long: bool) -> u64 {
+pub(super) fn first_seed(long: bool) -> u64 {
     match std::env::var("BERTH_SEED") {
         Ok(seed) => seed.parse().expect("BERTH_SEED is a number"),
         Err(_) if long => crate::clock::wall().0,
@@ -116,7 +131,7 @@ fn cells_come_through_every_storm() {
     tell(&format!("storms begin with seed {first}"));
     let time = Duration::from_secs(if long { 18 * 60 } else { 25 });
     let (began, mut seeds, mut steps) = (crate::clock::now(), 0, 0);
-    let took = run_many(first..u64::MAX, STEPS, |report| {
+    let took = run_many_of(run_group, first..u64::MAX, STEPS, |report| {
         let seed = report.seed;
         assert_eq!(
             report.verdict,
@@ -139,7 +154,7 @@ fn every_planted_bug_is_found() {
     for bug in Bug::ALL {
         planted::plant(Some(bug));
         let mut found = None;
-        run_many(1..SEEDS_MAX + 1, STEPS, |report| {
+        run_many_of(run_group, 1..SEEDS_MAX + 1, STEPS, |report| {
             found = Some(report).filter(|report| report.verdict == Verdict::Fail);
             found.is_none()
         })
@@ -156,7 +171,7 @@ fn every_planted_bug_is_found() {
 }
 
 /// Figures belong into the output of tests that pass, too.
-fn tell(line: &str) {
+pub(super) fn tell(line: &str) {
     use std::io::Write as _;
     writeln!(std::io::stderr(), "{line}").unwrap();
 }

@@ -2,12 +2,14 @@
 
 use super::dice::Dice;
 use super::register::Register;
-use super::setting::{self, VOLUMES};
+use super::setting::{self, NETWORKS, VOLUMES};
 use crate::cell::ENDPOINT;
+use berth_model::container::NetworkMode;
 use berth_model::volume::DEFAULT_STORE;
 use berth_model::{
-    Bytes, CommandBody, ContainerId, EndpointId, FeatureLevel, IdempotencyKey, ReservationId,
-    RestartPolicy, Volume, VolumeId, VolumeMount, VolumeState,
+    Attachments, Bytes, CommandBody, ContainerId, ContainerSpec, EndpointId, FeatureLevel,
+    IdempotencyKey, NetworkId, Nic, ReservationId, RestartPolicy, Volume, VolumeId, VolumeMount,
+    VolumeState,
 };
 use berth_scheduler::Fleet;
 
@@ -31,7 +33,7 @@ pub enum Wish {
     Read,
 }
 
-/// What a client has made and nobody else changes. Volumes are everybody's.
+/// What a client has made and nobody else changes. Volumes and networks are everybody's.
 #[derive(Default)]
 pub struct Made {
     pub containers: Vec<ContainerId>,
@@ -59,11 +61,14 @@ impl Made {
         }
         if has_volumes
             && dice.permille(300)
-            && let Some(body) = renewal(fleet, dice)
+            && let Some(body) = renewal(fleet, &self.containers, dice)
         {
             return command(body);
         }
         let one = dice.pick(&self.containers).copied();
+        if fleet.feature_level() >= FeatureLevel::NETWORKS && dice.permille(100) {
+            return command(of_network(fleet, one, dice));
+        }
         match (dice.within(0..100), one) {
             (0..17, _) => Some(Wish::Read),
             (17..24, _) => Some(Wish::Write { value: register.next() }),
@@ -87,27 +92,42 @@ impl Made {
                 // It wants its volumes back, which others may have by then.
                 let returns = !mounts.is_empty() && dice.permille(300);
                 let restart = if returns { RestartPolicy::Always } else { RestartPolicy::No };
-                command(setting::container(id, setting::spec(alone, mounts, restart)))
+                let spec = setting::spec(alone, mounts, restart);
+                let network = network(fleet, dice);
+                command(setting::container(id, ContainerSpec { network, ..spec }))
             }
         }
     }
 }
 
-/// Removes a volume that ran and that nobody has any more, or makes one if none waits for its first container VM.
+/// Removes a volume that ran and that nobody has any more, or makes one if none waits for its first
+/// container VM. Else it removes a container VM of the client's own that alone has one which ran.
 /// Left to chance, hardly any disk would be deleted: volumes that ran are in use nearly always.
-fn renewal(fleet: &Fleet, dice: &mut Dice) -> Option<CommandBody> {
+fn renewal(fleet: &Fleet, own: &[ContainerId], dice: &mut Dice) -> Option<CommandBody> {
     let unused = fleet.volumes_of(ENDPOINT).filter(|volume| is_unused(fleet, volume));
-    match unused.max_by_key(|volume| volume.state == VolumeState::Ready) {
-        Some(volume) if volume.state == VolumeState::Ready => {
+    let unused = unused.max_by_key(|volume| volume.state == VolumeState::Ready);
+    let name = VOLUMES.into_iter().find(|name| fleet.volume_named(ENDPOINT, name).is_none());
+    match (unused, name) {
+        (Some(volume), _) if volume.state == VolumeState::Ready => {
             Some(CommandBody::RemoveVolume { id: volume.id, keep: false })
         }
-        Some(_) => None,
-        None => {
-            let mut names = VOLUMES.into_iter();
-            let name = names.find(|name| fleet.volume_named(ENDPOINT, name).is_none())?;
-            Some(setting::volume(VolumeId::random(dice.source()), name))
+        (None, Some(name)) => Some(setting::volume(VolumeId::random(dice.source()), name)),
+        (Some(_), _) | (None, None) => {
+            let id = last_user(fleet, own)?;
+            Some(CommandBody::RemoveContainer { id, force: true })
         }
     }
+}
+
+/// One of these that alone has a volume which ran.
+fn last_user(fleet: &Fleet, own: &[ContainerId]) -> Option<ContainerId> {
+    let ran = fleet.volumes_of(ENDPOINT).filter(|volume| volume.state == VolumeState::Ready);
+    let mut alone = ran.filter_map(|volume| {
+        let mut users = fleet.volume_users(volume.id);
+        let user = users.next()?;
+        users.next().is_none().then_some(user.id)
+    });
+    alone.find(|id| own.contains(id))
 }
 
 fn is_unused(fleet: &Fleet, volume: &Volume) -> bool {
@@ -127,6 +147,33 @@ fn of_volume(fleet: &Fleet, dice: &mut Dice) -> CommandBody {
             CommandBody::ResizeVolume { id: volume.id, size: Bytes::gib(dice.within(1..4)) }
         }
     }
+}
+
+/// Makes a network, or removes the one that has its name, or has a container VM come there or leave.
+fn of_network(fleet: &Fleet, one: Option<ContainerId>, dice: &mut Dice) -> CommandBody {
+    let place = dice.within(0..NETWORKS.len() as u64) as usize;
+    let Some(network) = fleet.network_named(ENDPOINT, NETWORKS[place]) else {
+        return setting::network(NetworkId::random(dice.source()), place);
+    };
+    let network = network.id;
+    match one {
+        Some(id) if dice.permille(400) => {
+            CommandBody::ConnectContainer { id, nic: Box::new(setting::nic(network)) }
+        }
+        Some(id) if dice.permille(600) => CommandBody::DisconnectContainer { id, network },
+        Some(_) | None => CommandBody::RemoveNetwork { id: network },
+    }
+}
+
+/// Some of the networks that there are, and perhaps a port; or the way out alone.
+fn network(fleet: &Fleet, dice: &mut Dice) -> NetworkMode {
+    let networks = fleet.networks_of(ENDPOINT).filter(|_| dice.permille(600));
+    let nics: Vec<Nic> = networks.map(|network| setting::nic(network.id)).collect();
+    if nics.is_empty() {
+        return NetworkMode::Egress;
+    }
+    let ports = dice.permille(400).then(setting::port).into_iter().collect();
+    NetworkMode::Attached(Box::new(Attachments { nics, ports, ..Attachments::default() }))
 }
 
 /// Few of the volumes that there are, or none; rather those that nobody has.

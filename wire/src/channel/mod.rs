@@ -18,7 +18,7 @@
 //! with [`Endpoint::pop`], not when its bytes came. So when a host endpoint is lost with its
 //! process and a new one says Hello, the guest sends all that the old one had not taken (at least
 //! once, in order, from the oldest), and what the old host had said but not yet delivered is gone:
-//! the new one re-states it.
+//! the new one re-states it. An endpoint that is saved and restored elsewhere is the same one.
 //!
 //! Bounds: each direction holds at most its window of messages that were sent and not yet taken;
 //! [`Full`] is the sender's back-pressure, and a peer that ignores the window is out of step.

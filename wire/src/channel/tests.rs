@@ -181,6 +181,31 @@ fn what_a_dead_host_had_not_taken_goes_to_the_next() {
 }
 
 #[test]
+fn a_host_that_is_restored_elsewhere_loses_and_repeats_nothing() {
+    assert_eq!(Wire::new().host.save(), None);
+    let mut wire = Wire::connected();
+    for message in [b"one", b"two"] {
+        wire.guest.send(message).unwrap();
+        wire.host.send(message).unwrap();
+    }
+    wire.settle();
+    // Neither hears that the other took it.
+    assert_eq!(wire.host.pop(), Some(b"one".to_vec()));
+    assert_eq!(wire.guest.pop(), Some(b"one".to_vec()));
+    let long = vec![7; 100_000];
+    wire.host.send(&long).unwrap();
+
+    let saved = wire.host.save().unwrap();
+    assert!((0..100).all(|cut| Endpoint::host(1..=1).restore(&saved[..cut]).is_none()));
+    wire.host = Endpoint::host(1..=1).restore(&saved).unwrap();
+    wire.reconnect();
+    wire.settle();
+    assert_eq!(wire.guest.hosts_met(), 1);
+    assert_eq!(drain(&mut wire.host), [b"two".to_vec()]);
+    assert_eq!(drain(&mut wire.guest), [b"two".to_vec(), long]);
+}
+
+#[test]
 fn a_guest_that_forgot_is_seen() {
     let mut wire = Wire::connected();
     wire.guest = Endpoint::guest(1..=1);

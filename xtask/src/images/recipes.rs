@@ -90,6 +90,12 @@ pub const RECIPES: &[Recipe] = &[
         command: &["fio", "--version"],
         ..PLAIN
     },
+    Recipe {
+        name: "qperf",
+        content: Content::Debian { packages: &["qperf"], adjust: |_| {} },
+        command: &["qperf"],
+        ..PLAIN
+    },
 ];
 
 const PLAIN: Recipe = Recipe {

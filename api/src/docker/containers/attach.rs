@@ -12,6 +12,7 @@
 //! at once where it has no stdin.
 
 use super::awaited_run::{self, AwaitedRun, Present};
+use super::following;
 use super::hijack::{AtEof, Left, Stdin, feed, gone, hijack};
 use super::logs;
 use super::output::{ClientGone, Output, Wishes};
@@ -22,11 +23,11 @@ use crate::docker::error::DockerError;
 use crate::docker::takeover;
 use crate::docker::translate::detach::DetachKeys;
 use crate::streams::StreamError;
-use berth_model::stream::StreamRequest;
+use berth_model::stream::{OutputFrom, StreamRequest};
 use berth_model::{ContainerVm, Deed, Epoch};
 use hyper::body::Body as _;
 use hyper::header::{self, HeaderMap};
-use tokio::sync::mpsc;
+use tokio::sync::{Mutex, mpsc};
 
 /// Some clients send their query as a body, too.
 const BODY_MAX: usize = 64 << 10;
@@ -168,15 +169,21 @@ async fn forward(
         () = gone(&mut stdin, attach.at_eof), if !attach.stdin => return Err(ClientGone),
         () = call.peer.lost() => return Err(ClientGone),
     };
-    let stream = match stream {
-        Ok(Some(stream)) => stream,
+    let (stream, epoch) = match stream {
+        Ok(Some(opened)) => opened,
         Ok(None) => return Ok(Ok(())),
         Err(error) => return Ok(Err(error)),
     };
-    let (sender, mut receiver) = stream.split();
+    let (sender, receiver) = stream.split();
+    let (sender, container) = (Mutex::new(sender), attach.run.container);
+    let from = |offset| {
+        let from = OutputFrom::Offset(offset);
+        StreamRequest::Attach { container, epoch, from, stdin: attach.stdin }
+    };
+    let forwarding = following::attached(call, container, from, (&sender, receiver), output);
     let left = tokio::select! {
-        forwarded = output.forward(&mut receiver) => return forwarded,
-        left = feed(sender, &mut stdin, attach.stdin, attach.at_eof, &call.peer) => left,
+        forwarded = forwarding => return forwarded,
+        left = feed(&sender, &mut stdin, attach.stdin, attach.at_eof, &call.peer) => left,
     };
     let fleet = call.docker.scheduler.watch().borrow().clone();
     if left == Left::Detached

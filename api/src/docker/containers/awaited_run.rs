@@ -109,14 +109,14 @@ fn target(fleet: &Fleet, run: &AwaitedRun, seen: u64) -> Option<Target> {
     }
 }
 
-/// Waits for the run and opens the node's stream; `None` if there will be no run. `whole`: also what a
+/// Waits for the run and opens the node's stream, which comes with the run's epoch; `None` if there will be no run. `whole`: also what a
 /// run wrote that goes on already.
 pub async fn open(
     call: &Call,
     run: &AwaitedRun,
     whole: bool,
     stdin: bool,
-) -> Result<Option<NodeStream>, StreamError> {
+) -> Result<Option<(NodeStream, Epoch)>, StreamError> {
     let from = match run.present {
         Present::Running if !whole => OutputFrom::Now,
         Present::Running | Present::Starting | Present::Down => OutputFrom::Start,
@@ -134,14 +134,14 @@ pub async fn open(
         let (host, epoch, up, started_at) = match found {
             Target::On { host, epoch, up, started_at } => (host, epoch, up, started_at),
             Target::Missed(epoch) => {
-                return ask_all(call, &fleet, run, (epoch, from)).await.map(Some);
+                return Ok(Some((ask_all(call, &fleet, run, (epoch, from)).await?, epoch)));
             }
             Target::Nothing => return Ok(None),
         };
         let node = fleet.host(host).ok_or(StreamError::HostUnknown(host))?;
         let request = StreamRequest::Attach { container: run.container, epoch, from, stdin };
         match call.docker.streams.open(node, request).await {
-            Ok(stream) => return Ok(Some(stream)),
+            Ok(stream) => return Ok(Some((stream, epoch))),
             // The run has a host, but the host's node has not heard of it yet.
             Err(StreamError::Refused(StreamRefusal::NotHere(_) | StreamRefusal::OtherEpoch(_)))
                 if up =>
@@ -155,7 +155,9 @@ pub async fn open(
                 StreamRefusal::NotHere(_)
                 | StreamRefusal::OtherEpoch(_)
                 | StreamRefusal::NoStdin(_),
-            )) if !up => return from_log(call, &fleet, run, epoch, started_at).await.map(Some),
+            )) if !up => {
+                return Ok(Some((from_log(call, &fleet, run, epoch, started_at).await?, epoch)));
+            }
             Err(error) => return Err(error),
         }
     }

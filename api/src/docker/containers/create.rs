@@ -5,12 +5,14 @@ use crate::docker::answer::{self, Answer};
 use crate::docker::call::{Call, View};
 use crate::docker::error::DockerError;
 use crate::docker::fields;
+use crate::docker::networks::attaching;
 use crate::docker::translate::request::CreateRequest;
 use crate::docker::translate::{name, spec};
 use crate::docker::volumes::mounting::Mounting;
 use crate::docker::volumes::place;
 use crate::outcome::{self, Created};
 use berth_model::command::{CommandBody, NewContainer};
+use berth_model::container::NetworkMode;
 use berth_model::{ContainerId, Image, Rejection};
 use berth_scheduler::SubmitError;
 use berth_scheduler::placement::Ask;
@@ -53,11 +55,16 @@ pub async fn create(mut call: Call) -> Result<Answer, DockerError> {
         .endpoint(view.endpoint)
         .map(|endpoint| endpoint.defaults.clone())
         .unwrap_or_default();
+    if wanted.network != Some(NetworkMode::None) {
+        let network = attaching::plan(&view, &request, image, call.version);
+        wanted.network = Some(network.map_err(not_of_the_image)?);
+    }
     let mut mounting = Mounting::plan(&view, &request, image).map_err(not_of_the_image)?;
     wanted.volumes = mounting.texts();
     let id = ContainerId::random(&mut rand::rng());
     let within = spec::Within::default();
-    let merged = spec::merge(id, wanted, image, reference, &defaults, within, body.to_owned())?;
+    let mut merged = spec::merge(id, wanted, image, reference, &defaults, within, body.to_owned())?;
+    merged.warnings.extend(attaching::warning(&view, &merged.spec.network));
     let new = NewContainer {
         id,
         name: String::new(),
@@ -75,7 +82,7 @@ pub async fn create(mut call: Call) -> Result<Answer, DockerError> {
     ))
 }
 
-/// Its volumes first, then the container itself.
+/// Its volumes first and the network that it needs, then the container itself.
 async fn make(
     call: &Call,
     view: &View,
@@ -86,6 +93,7 @@ async fn make(
 ) -> Result<(), DockerError> {
     mounting.make(call, view, &new.spec).await.map_err(not_of_the_image)?;
     new.spec.volumes = mounting.texts();
+    attaching::make(call, view, &new.spec.network).await?;
     let (id, fleet) = (new.id, call.newest());
     let demand = place::demand(&fleet, &new.spec);
     let ask = Ask::create(view.endpoint, &demand, &new.spec.labels, None);

@@ -2,9 +2,9 @@
 //! a program for it.
 
 use super::answers::{self, Changes, Processes};
-use super::logs;
 use super::packed::Packing;
 use super::signal::running_on;
+use super::{download, logs};
 use crate::clock;
 use crate::docker::answer::{self, Answer};
 use crate::docker::call::{Call, View, drain, hear_out};
@@ -22,7 +22,6 @@ use http_body_util::BodyExt as _;
 use hyper::StatusCode;
 use hyper::header::HeaderValue;
 use serde_json::{Value, json};
-use std::io;
 
 /// So much of an archive is sent at once: whole pieces for the guest, however its client cuts it.
 const GATHERED: usize = 4 * STDIN_DATA_MAX;
@@ -73,46 +72,21 @@ pub async fn read_archive(call: Call) -> Result<Answer, DockerError> {
     let mut answer = if call.is_head() {
         answer::empty(StatusCode::OK)
     } else {
-        let stream = open(&call, &view, vm, Errand::Pack { path: path.clone() }).await?;
+        let errand = Errand::Pack { path: path.clone() };
+        let stream = open(&call, &view, vm, errand.clone()).await?;
         call.tell(vm, Deed::PathRead { path }).await;
-        send_archive(stream)
+        download::send_following(call, vm, errand, stream)
     };
     answer.headers_mut().insert(PATH_STAT, stat);
     Ok(answer)
 }
 
-pub async fn export(call: &Call) -> Result<Answer, DockerError> {
+pub async fn export(call: Call) -> Result<Answer, DockerError> {
     let view = call.view().await?;
     let vm = view.container(&call.name)?;
-    let stream = open(call, &view, vm, Errand::Export).await?;
+    let stream = open(&call, &view, vm, Errand::Export).await?;
     call.tell(vm, Deed::Exported).await;
-    Ok(send_archive(stream))
-}
-
-pub fn send_archive(stream: NodeStream) -> Answer {
-    let (answer, sender) = answer::stream("application/x-tar");
-    tokio::spawn(async move {
-        let (_kept, mut receiver) = stream.split();
-        loop {
-            let piece = tokio::select! {
-                piece = receiver.next() => piece,
-                () = sender.closed() => return,
-            };
-            let data = match piece {
-                Ok(Some(Piece::Output { data, .. })) => Ok(data),
-                Ok(Some(Piece::NotStarted(failure))) => Err(io::Error::other(failure.text)),
-                Ok(Some(_)) => continue,
-                Ok(None) => return,
-                // Cut off, so that the client sees that the archive is not whole.
-                Err(error) => Err(io::Error::other(error)),
-            };
-            let over = data.is_err();
-            if sender.send(data).await.is_err() || over {
-                return;
-            }
-        }
-    });
-    answer
+    Ok(download::send_following(call, vm, Errand::Export, stream))
 }
 
 pub async fn write_archive(mut call: Call) -> Result<Answer, DockerError> {

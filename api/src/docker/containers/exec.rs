@@ -1,9 +1,10 @@
 //! `docker exec`: processes beside a container's main one.
 //!
-//! The node of the container's host keeps them. An exec's id leads to its container, so any replica
-//! serves any of them, and nothing of it is in the log.
+//! The node of the container's host keeps them, and hands them over with a run that moves. An exec's id leads to its
+//! container, so any replica serves any of them, and nothing of it is in the log.
 
 use super::attach::wants_upgrade;
+use super::following;
 use super::hijack::{AtEof, Left, Stdin, feed, hijack};
 use super::output::{Output, Wishes};
 use super::signal::running_on;
@@ -20,7 +21,7 @@ use berth_model::{ContainerVm, Deed, ExecId, ExecSpec, ExecStanding, ExecState, 
 use berth_scheduler::fleet::Prefixed;
 use hyper::StatusCode;
 use serde_json::{Value, json};
-use tokio::sync::mpsc;
+use tokio::sync::{Mutex, mpsc};
 
 /// Longest body: a long environment fits, and a node remembers thousands.
 const BODY_MAX: usize = 128 << 10;
@@ -43,9 +44,10 @@ pub async fn create(mut call: Call) -> Result<Answer, DockerError> {
     let exec = ExecId::within(vm.id, &mut rand::rng());
     let command = exec::command(&spec);
     let ask = ExecRequest::Create { epoch: vm.epoch, spec };
-    let request = StreamRequest::Exec { container: vm.id, exec, ask };
-    match call.docker.streams.carry_out(host, request).await {
-        Ok(()) => {
+    match following::exec(&call, host, (vm.id, exec), ask).await {
+        Ok(stream) => {
+            let (_sender, mut receiver) = stream.split();
+            while receiver.next().await?.is_some() {}
             call.tell(vm, Deed::ExecCreated { exec, command }).await;
             Ok(answer::json(StatusCode::CREATED, &json!({"Id": exec.to_string()})))
         }
@@ -123,23 +125,28 @@ async fn serve(
 ) {
     // It was found before.
     let Ok(subject) = subject(view, &call.name) else { return };
-    let request = StreamRequest::Exec { container: subject.vm.id, exec: subject.exec, ask };
+    let (container, exec) = (subject.vm.id, subject.exec);
     let wishes = Wishes { stdout: true, stderr: true, raw, ..Wishes::default() };
     let mut output = Output::new(wishes, output);
-    let stream = match call.docker.streams.open(subject.host, request).await {
+    let stream = match following::exec(call, subject.host, (container, exec), ask).await {
         Ok(stream) => stream,
         Err(error) => return output.fail(&error).await,
     };
     tell_started(call, &subject, spec).await;
-    let (sender, mut receiver) = stream.split();
+    let (sender, receiver) = stream.split();
+    let sender = Mutex::new(sender);
+    let from = |leg| {
+        let ask = ExecRequest::Follow { attach: true, leg };
+        StreamRequest::Exec { container, exec, ask }
+    };
     let left = tokio::select! {
-        forwarded = output.forward(&mut receiver) => {
+        forwarded = following::attached(call, container, from, (&sender, receiver), &mut output) => {
             if let Ok(Err(error)) = forwarded {
                 output.fail(&error).await;
             }
             return;
         }
-        left = feed(sender, &mut stdin, spec.stdin, at_eof, &call.peer) => left,
+        left = feed(&sender, &mut stdin, spec.stdin, at_eof, &call.peer) => left,
     };
     if left == Left::Detached {
         call.tell(subject.vm, Deed::ExecDetached { exec: subject.exec }).await;
@@ -199,8 +206,7 @@ async fn open(
     subject: &Subject<'_>,
     ask: ExecRequest,
 ) -> Result<NodeStream, DockerError> {
-    let request = StreamRequest::Exec { container: subject.vm.id, exec: subject.exec, ask };
-    Ok(call.docker.streams.open(subject.host, request).await?)
+    Ok(following::exec(call, subject.host, (subject.vm.id, subject.exec), ask).await?)
 }
 
 async fn state(call: &Call, subject: &Subject<'_>) -> Result<ExecState, DockerError> {

@@ -15,7 +15,7 @@ use bytes::{Bytes, BytesMut};
 use std::io;
 use std::sync::Arc;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::sync::mpsc;
+use tokio::sync::{Mutex, mpsc};
 
 /// Pieces of stdin that may wait for the node.
 const STDIN_PIECES: usize = 8;
@@ -114,7 +114,7 @@ pub async fn gone(stdin: &mut mpsc::Receiver<Stdin>, at_eof: AtEof) {
 /// Sends stdin to the node, if it is `wanted`; resolves only when the client leaves. One that is lost
 /// does not wait for a process that takes none.
 pub async fn feed(
-    mut sender: StreamSender,
+    sender: &Mutex<StreamSender>,
     stdin: &mut mpsc::Receiver<Stdin>,
     wanted: bool,
     at_eof: AtEof,
@@ -123,12 +123,20 @@ pub async fn feed(
     loop {
         let sent = match stdin.recv().await {
             Some(Stdin::Detached) => return Left::Detached,
-            Some(Stdin::Data(data)) if wanted => unless_gone(sender.data(&data), peer.lost()).await,
+            Some(Stdin::Data(data)) if wanted => {
+                unless_gone(async { sender.lock().await.data(&data).await }, peer.lost()).await
+            }
             Some(Stdin::Data(_)) => Some(Ok(())),
             Some(Stdin::Eof) => match at_eof {
                 AtEof::GoOn => Some(Ok(())),
-                AtEof::CloseStdin => unless_gone(sender.eof(), peer.lost()).await,
-                AtEof::Leave => return Left::Over,
+                AtEof::CloseStdin => {
+                    unless_gone(async { sender.lock().await.eof().await }, peer.lost()).await
+                }
+                AtEof::Leave => {
+                    // What it has sent may be on its way after a run that moved.
+                    drop(unless_gone(sender.lock(), peer.lost()).await);
+                    return Left::Over;
+                }
             },
             Some(Stdin::Gone) => return Left::Over,
             None => break,
@@ -140,10 +148,7 @@ pub async fn feed(
             None => return Left::Over,
         }
     }
-    let never = std::future::pending().await;
-    // It must live as long as the output goes on.
-    drop(sender);
-    never
+    std::future::pending().await
 }
 
 /// Reads the client to its end, so that nothing it sent is left to reset the connection.
@@ -237,8 +242,8 @@ mod tests {
         client.send(Stdin::Data(vec![0; 64 << 20].into())).await.unwrap();
         // From here on time jumps to whatever is waited for.
         tokio::time::pause();
-        let sender = StreamSender::to("host-2", sender);
-        let feeding = feed(sender, &mut stdin, true, AtEof::CloseStdin, &peer);
+        let sender = Mutex::new(StreamSender::to("host-2", sender));
+        let feeding = feed(&sender, &mut stdin, true, AtEof::CloseStdin, &peer);
         let left = tokio::time::timeout(Duration::from_secs(100), feeding).await;
         assert_eq!(left.expect("it is let go"), Left::Over);
     }

@@ -1,5 +1,6 @@
 //! `docker logs`: output of all runs, from the datastore.
 
+use super::following;
 use super::output::{ClientGone, Output, Wishes};
 use crate::docker::answer::{self, Answer};
 use crate::docker::call::Call;
@@ -46,22 +47,24 @@ pub async fn logs(call: Call) -> Result<Answer, DockerError> {
     }
     let millis = |ns: Option<u64>| ns.map(|ns| Timestamp(ns / 1_000_000));
     let (host, datastore) = source(&view.fleet, vm)?;
+    let (container, epoch) = (vm.id, vm.epoch);
+    // The node counts in milliseconds; what is too late by less is left out here.
+    let until = millis(until_ns).map(|until| Timestamp(until.0.saturating_add(1)));
     let request = StreamRequest::Logs {
-        container: vm.id,
+        container,
         datastore,
-        epoch: vm.epoch,
+        epoch,
         // The output of what does not run cannot grow.
         follow: call.query.truth("follow") && outcome::is_up(&vm.state),
         since: millis(since_ns),
-        // The node counts in milliseconds; what is too late by less is left out here.
-        until: millis(until_ns).map(|until| Timestamp(until.0.saturating_add(1))),
+        until,
         tail,
     };
     let stream = call.docker.streams.open(host, request).await?;
     tokio::spawn(async move {
-        let (_sender, mut receiver) = stream.split();
+        let from = |offset| StreamRequest::LogsFrom { container, datastore, epoch, offset, until };
         let forwarded = tokio::select! {
-            forwarded = output.forward(&mut receiver) => forwarded,
+            forwarded = following::logs(&call, container, stream, &mut output, from) => forwarded,
             () = call.peer.hung_up() => return,
             () = call.dismissed() => Ok(Err(
                 crate::streams::StreamError::Failed("your token has ended".to_owned()),

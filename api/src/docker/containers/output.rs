@@ -67,7 +67,10 @@ impl Output {
         receiver: &mut StreamReceiver,
     ) -> Result<Result<(), StreamError>, ClientGone> {
         let forwarded = self.forward_pieces(receiver).await?;
-        self.flush().await?;
+        // A line that has begun goes on at the other host.
+        if !matches!(forwarded, Err(StreamError::Moved { .. })) {
+            self.flush().await?;
+        }
         Ok(forwarded)
     }
 

@@ -85,11 +85,16 @@ async fn start_and_settle(
         }
         // One that removes itself is removed now, as with the engine: its client waits for that.
         Err(SubmitError::Rejected(
-            held @ (Rejection::VolumeHeld { .. } | Rejection::VolumeBusy { .. }),
+            held @ (Rejection::VolumeHeld { .. }
+            | Rejection::VolumeBusy { .. }
+            | Rejection::PortTaken { .. }
+            | Rejection::AddressTaken { .. }
+            | Rejection::NoSuchNetwork(_)),
         )) if subject.auto_remove => {
-            return Err(told(held.into(), take_back(call, view, &subject).await));
+            let refusal = refused(SubmitError::Rejected(held), &vm.name);
+            return Err(told(refusal, take_back(call, view, &subject).await));
         }
-        Err(error) => return Err(error.into()),
+        Err(error) => return Err(refused(error, &vm.name)),
     };
     let started = outcome::settled(&mut fleets, index, |fleet| {
         // The run before it has to end first.
@@ -123,6 +128,17 @@ async fn start_and_settle(
             ),
         )),
     }
+}
+
+/// Clients know a port that another has by the words before it.
+fn refused(error: SubmitError, name: &str) -> DockerError {
+    let is_port = matches!(&error, SubmitError::Rejected(Rejection::PortTaken { .. }));
+    let mut refusal = DockerError::from(error);
+    if is_port {
+        let before = format!("driver failed programming external connectivity on endpoint {name}");
+        refusal.message = format!("{before}: {}", refusal.message);
+    }
+    refusal
 }
 
 /// A start that found no host is not left waiting: its client is told that it failed. What was to be

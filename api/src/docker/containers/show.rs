@@ -7,7 +7,7 @@ use crate::docker::disk_use;
 use crate::docker::error::DockerError;
 use crate::docker::translate::filter::Filters;
 use crate::docker::translate::listing::{self, Listing};
-use crate::docker::translate::{container, exec, health, image};
+use crate::docker::translate::{container, exec, health, image, nic};
 use crate::streams::Piece;
 use berth_model::stream::StreamRequest;
 use berth_model::volume::Mount;
@@ -19,17 +19,31 @@ pub async fn inspect(call: &Call) -> Result<Answer, DockerError> {
     let view = call.view().await?;
     let vm = view.container(&call.name)?;
     let mut shown = container::inspect(vm, &view.around(vm));
+    if call.version.is_before(45) {
+        let networks = &mut shown["NetworkSettings"]["Networks"];
+        nic::show_to_older(networks, vm.id, !call.version.is_before(44));
+    }
     if let Some(health) = health(call, &view, vm).await {
         shown["State"]["Health"] = health::show(&health);
     }
     if matches!(vm.state, VmState::Running { .. }) {
         shown["ExecIDs"] = exec::running(vm.id, view.fleet.happenings());
     }
+    if let Some(incident) = delta_replaced(&view, vm) {
+        shown["Config"]["Labels"]["berth.delta-replaced"] = format!("incident {incident}").into();
+    }
     if call.query.truth("size") {
         let sizes = disk_use::sizes(call, &view, std::iter::once(vm)).await;
         disk_use::add_sizes(&mut shown, &view, vm, &sizes);
     }
     Ok(answer::json(StatusCode::OK, &shown))
+}
+
+/// The number of the latest incident in which it lost its own files.
+fn delta_replaced(view: &View, vm: &ContainerVm) -> Option<u64> {
+    let mut incidents = view.fleet.incidents().rev();
+    let found = incidents.find(|one| one.casualties.get(&vm.id).is_some_and(|it| it.fresh_delta));
+    found.map(|incident| incident.number)
 }
 
 /// How it stands is in the fleet; what the last checks said is known where it runs.
@@ -77,11 +91,17 @@ pub async fn list(call: &Call) -> Result<Answer, DockerError> {
     }
     .checked()?;
     let view = call.view().await?;
+    let networks = view.networks();
+    let is_on = |wanted: &str, vm: &ContainerVm| {
+        let mut own = networks.iter().filter(|network| network.has(vm));
+        own.any(|network| network.name == wanted || network.id.to_string().starts_with(wanted))
+    };
     let shown = listing.select(
         view.fleet.containers_of(view.endpoint),
         |name| view.container(name).ok(),
         |wanted, vm| comes_from(&view, wanted, vm),
         |wanted, vm| mounts(&view, wanted, vm),
+        is_on,
     );
     let now = clock::now();
     match shown {

@@ -1,5 +1,6 @@
 //! `docker stats`: samples of the guest's own truth.
 
+use super::following;
 use super::output::ClientGone;
 use super::signal::running_on;
 use crate::docker::answer::{self, Answer, BodySender};
@@ -7,9 +8,9 @@ use crate::docker::call::Call;
 use crate::docker::error::DockerError;
 use crate::docker::translate::stats;
 use crate::outcome;
-use crate::streams::{Piece, StreamError, StreamReceiver};
+use crate::streams::{Piece, StreamError, StreamReceiver, StreamSender};
 use berth_model::stream::{Sample, StreamRequest};
-use berth_model::{ContainerVm, HostId, VmState};
+use berth_model::{ContainerId, ContainerVm, Host, HostId, VmState};
 use berth_scheduler::{Fleet, Fleets};
 use bytes::Bytes;
 use hyper::StatusCode;
@@ -46,10 +47,10 @@ pub async fn stats(call: Call) -> Result<Answer, DockerError> {
     }
     let host = running_on(&view, &vm, &call.name)?;
     let request = StreamRequest::Stats { container: vm.id, epoch: vm.epoch, follow: !once };
-    let (_kept, mut receiver) = call.docker.streams.open(host, request).await?.split();
-    let first = next(&mut receiver).await?;
+    let mut samples = Samples::open(&call, host, vm.id, request).await?;
+    let first = samples.next().await?;
     // Without a second one there is nothing to measure a share of the CPU by.
-    let second = if once { None } else { next(&mut receiver).await? };
+    let second = if once { None } else { samples.next().await? };
     let shown = match (first, second) {
         (Some(first), Some(second)) => stats::show(&vm, Some(&first), &second),
         (Some(only), None) => stats::show(&vm, None, &only),
@@ -58,13 +59,39 @@ pub async fn stats(call: Call) -> Result<Answer, DockerError> {
     Ok(answer::json(StatusCode::OK, &shown))
 }
 
-async fn next(receiver: &mut StreamReceiver) -> Result<Option<Sample>, StreamError> {
-    while let Some(piece) = receiver.next().await? {
-        if let Piece::Stats(sample) = piece {
-            return Ok(Some(*sample));
+/// Of one run, wherever it moves.
+struct Samples<'a> {
+    call: &'a Call,
+    container: ContainerId,
+    request: StreamRequest,
+    stream: (StreamSender, StreamReceiver),
+}
+
+impl<'a> Samples<'a> {
+    async fn open(
+        call: &'a Call,
+        host: &Host,
+        container: ContainerId,
+        request: StreamRequest,
+    ) -> Result<Samples<'a>, StreamError> {
+        let stream = call.docker.streams.open(host, request.clone()).await?.split();
+        Ok(Samples { call, container, request, stream })
+    }
+
+    async fn next(&mut self) -> Result<Option<Sample>, StreamError> {
+        loop {
+            match self.stream.1.next().await {
+                Ok(Some(Piece::Stats(sample))) => return Ok(Some(*sample)),
+                Ok(Some(_)) => {}
+                Ok(None) => return Ok(None),
+                Err(StreamError::Moved { to, .. }) => {
+                    let opened = following::open(self.call, self.container, to, &self.request);
+                    self.stream = opened.await?.split();
+                }
+                Err(error) => return Err(error),
+            }
         }
     }
-    Ok(None)
 }
 
 /// Over all runs, until the container is removed.
@@ -132,14 +159,14 @@ async fn tell_one(shown: &Value, sender: &BodySender) -> Result<(), ClientGone> 
 
 async fn samples(
     call: &Call,
-    host: &berth_model::Host,
+    host: &Host,
     request: StreamRequest,
     vm: &ContainerVm,
     sender: &BodySender,
 ) -> Result<(), StreamError> {
-    let (_kept, mut receiver) = call.docker.streams.open(host, request).await?.split();
+    let mut samples = Samples::open(call, host, vm.id, request).await?;
     let mut before: Option<Sample> = None;
-    while let Some(sample) = next(&mut receiver).await? {
+    while let Some(sample) = samples.next().await? {
         if tell_one(&stats::show(vm, before.as_ref(), &sample), sender).await.is_err() {
             return Ok(());
         }

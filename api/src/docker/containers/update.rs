@@ -5,6 +5,7 @@ use crate::docker::call::Call;
 use crate::docker::error::DockerError;
 use crate::docker::fields;
 use crate::docker::translate::update;
+use berth_model::FeatureLevel;
 use berth_model::command::CommandBody;
 use hyper::StatusCode;
 use serde_json::{Value, json};
@@ -18,8 +19,14 @@ pub async fn update(mut call: Call) -> Result<Answer, DockerError> {
     let checked = fields::check_container_update(body)?;
     let view = call.view().await?;
     let vm = view.container(&call.name)?;
+    let docker_request = update::request(&checked, vm);
     let (update, warnings) = update::read(checked, vm)?;
-    let update = Box::new(update);
-    call.submit(view.endpoint, CommandBody::UpdateContainer { id: vm.id, update }).await?;
+    let (id, update) = (vm.id, Box::new(update));
+    let command = if view.fleet.feature_level() < FeatureLevel::UPDATES_SHOWN {
+        CommandBody::UpdateContainer { id, update }
+    } else {
+        CommandBody::SetUpContainer { id, update, docker_request }
+    };
+    call.submit(view.endpoint, command).await?;
     Ok(answer::json(StatusCode::OK, &json!({"Warnings": warnings})))
 }

@@ -2,21 +2,18 @@
 
 use super::Default::Text;
 use super::Rule::{Honoured, Never, NotYet, Weighed, Within};
+use super::network_connect::{LINK_LOCAL, TOLD};
 use super::{Field, Verdict};
 use serde_json::Value;
 
 const BLOCK_IO: &str = "limits of disk throughput are not there yet; leave the blkio options out";
-const MEMORY_SET: &str = "a container VM has one node of memory, number 0";
+const MEMORY_SET: &str = "a container VM has one node of memory, number 0; leave --cpuset-mems out";
 const REALTIME: &str = "real-time scheduling is not there; leave the --cpu-rt options out";
 const WINDOWS: &str = "berth runs Linux containers; leave this option of Windows out";
 const SHARED_KERNEL: &str = "a container VM has a kernel of its own and shares no namespace with \
      its host or with other container VMs; leave this option out";
-const NETWORKS: &str = "networks other than `bridge` and `none` are not there yet; leave the \
-     options of networks out";
 const MOUNTS: &str = "mounts of this type are not there yet; put the data into the image, or into a \
      volume";
-const CLASSIC_LINKS: &str =
-    "classic links are not supported; container VMs will find each other by name on a network";
 
 /// What a host path in `Binds` or `Mounts` is told.
 const HOST_PATH: &str = "host paths cannot be mounted: a container VM does not share a file system \
@@ -48,7 +45,7 @@ pub const CONTAINER_CREATE: &[Field] = &[
     Field("WorkingDir", Honoured),
     Field("Entrypoint", Honoured),
     Field("NetworkDisabled", Honoured),
-    Field("MacAddress", NotYet("MAC addresses cannot be chosen yet; leave --mac-address out", &[])),
+    Field("MacAddress", Honoured),
     Field("OnBuild", Honoured),
     Field("Labels", Honoured),
     Field("StopSignal", Honoured),
@@ -59,7 +56,11 @@ pub const CONTAINER_CREATE: &[Field] = &[
     Field("HostConfig.Memory", Honoured),
     Field(
         "HostConfig.CgroupParent",
-        Never("a container VM has its own kernel and no place among its host's cgroups", &[]),
+        Never(
+            "a container VM has its own kernel and no place among its host's cgroups; give it limits \
+             of its own with --cpus, --cpu-shares and --memory",
+            &[],
+        ),
     ),
     Field("HostConfig.BlkioWeight", NotYet(BLOCK_IO, &[])),
     Field("HostConfig.BlkioWeightDevice", NotYet(BLOCK_IO, &[])),
@@ -92,7 +93,7 @@ pub const CONTAINER_CREATE: &[Field] = &[
     Field("HostConfig.Devices[].CgroupPermissions", Within),
     Field(
         "HostConfig.DeviceCgroupRules",
-        NotYet("access to devices of the guest's kernel cannot be changed yet", &[]),
+        NotYet("all containers have the same devices; leave --device-cgroup-rule out", &[]),
     ),
     Field(
         "HostConfig.DeviceRequests",
@@ -113,7 +114,10 @@ pub const CONTAINER_CREATE: &[Field] = &[
     Field("HostConfig.NanoCpus", Honoured),
     Field(
         "HostConfig.OomKillDisable",
-        Never("the guest's kernel must end something when memory is gone", &[]),
+        Never(
+            "the guest's kernel must end something when memory is gone; give it more with --memory",
+            &[],
+        ),
     ),
     Field("HostConfig.Init", Honoured),
     Field("HostConfig.PidsLimit", Honoured),
@@ -131,10 +135,7 @@ pub const CONTAINER_CREATE: &[Field] = &[
     Field("HostConfig.LogConfig.Type", Honoured),
     Field("HostConfig.LogConfig.Config", Honoured),
     Field("HostConfig.NetworkMode", Weighed(weigh_network_mode)),
-    Field(
-        "HostConfig.PortBindings",
-        NotYet("ports cannot be published yet: -p comes with networks; leave it out", &[]),
-    ),
+    Field("HostConfig.PortBindings", Honoured),
     Field("HostConfig.RestartPolicy", Honoured),
     Field("HostConfig.RestartPolicy.Name", Honoured),
     Field("HostConfig.RestartPolicy.MaximumRetryCount", Honoured),
@@ -178,7 +179,7 @@ pub const CONTAINER_CREATE: &[Field] = &[
     Field("HostConfig.GroupAdd", Honoured),
     Field("HostConfig.IpcMode", Never(SHARED_KERNEL, &[Text("private")])),
     Field("HostConfig.Cgroup", Never(SHARED_KERNEL, &[])),
-    Field("HostConfig.Links", Never(CLASSIC_LINKS, &[])),
+    Field("HostConfig.Links", Honoured),
     Field("HostConfig.OomScoreAdj", Honoured),
     Field("HostConfig.PidMode", Never(SHARED_KERNEL, &[])),
     Field(
@@ -189,10 +190,7 @@ pub const CONTAINER_CREATE: &[Field] = &[
             &[],
         ),
     ),
-    Field(
-        "HostConfig.PublishAllPorts",
-        NotYet("ports cannot be published yet: -P comes with networks; leave it out", &[]),
-    ),
+    Field("HostConfig.PublishAllPorts", Honoured),
     Field("HostConfig.ReadonlyRootfs", Honoured),
     Field("HostConfig.SecurityOpt", Honoured),
     Field("HostConfig.StorageOpt", Honoured),
@@ -207,24 +205,24 @@ pub const CONTAINER_CREATE: &[Field] = &[
     Field("HostConfig.ReadonlyPaths", Honoured),
     Field("NetworkingConfig", Honoured),
     Field("NetworkingConfig.EndpointsConfig", Weighed(weigh_networks)),
-    Field("NetworkingConfig.EndpointsConfig{}.IPAMConfig", NotYet(NETWORKS, &[])),
-    Field("NetworkingConfig.EndpointsConfig{}.IPAMConfig.IPv4Address", Within),
-    Field("NetworkingConfig.EndpointsConfig{}.IPAMConfig.IPv6Address", Within),
-    Field("NetworkingConfig.EndpointsConfig{}.IPAMConfig.LinkLocalIPs", Within),
-    Field("NetworkingConfig.EndpointsConfig{}.Links", Never(CLASSIC_LINKS, &[])),
-    Field("NetworkingConfig.EndpointsConfig{}.MacAddress", NotYet(NETWORKS, &[])),
-    Field("NetworkingConfig.EndpointsConfig{}.Aliases", NotYet(NETWORKS, &[])),
-    Field("NetworkingConfig.EndpointsConfig{}.DriverOpts", NotYet(NETWORKS, &[])),
-    Field("NetworkingConfig.EndpointsConfig{}.GwPriority", NotYet(NETWORKS, &[])),
-    Field("NetworkingConfig.EndpointsConfig{}.NetworkID", NotYet(NETWORKS, &[])),
-    Field("NetworkingConfig.EndpointsConfig{}.EndpointID", NotYet(NETWORKS, &[])),
-    Field("NetworkingConfig.EndpointsConfig{}.Gateway", NotYet(NETWORKS, &[])),
-    Field("NetworkingConfig.EndpointsConfig{}.IPAddress", NotYet(NETWORKS, &[])),
-    Field("NetworkingConfig.EndpointsConfig{}.IPPrefixLen", NotYet(NETWORKS, &[])),
-    Field("NetworkingConfig.EndpointsConfig{}.IPv6Gateway", NotYet(NETWORKS, &[])),
-    Field("NetworkingConfig.EndpointsConfig{}.GlobalIPv6Address", NotYet(NETWORKS, &[])),
-    Field("NetworkingConfig.EndpointsConfig{}.GlobalIPv6PrefixLen", NotYet(NETWORKS, &[])),
-    Field("NetworkingConfig.EndpointsConfig{}.DNSNames", NotYet(NETWORKS, &[])),
+    Field("NetworkingConfig.EndpointsConfig{}.IPAMConfig", Honoured),
+    Field("NetworkingConfig.EndpointsConfig{}.IPAMConfig.IPv4Address", Honoured),
+    Field("NetworkingConfig.EndpointsConfig{}.IPAMConfig.IPv6Address", Honoured),
+    Field("NetworkingConfig.EndpointsConfig{}.IPAMConfig.LinkLocalIPs", Never(LINK_LOCAL, &[])),
+    Field("NetworkingConfig.EndpointsConfig{}.Links", Honoured),
+    Field("NetworkingConfig.EndpointsConfig{}.MacAddress", Honoured),
+    Field("NetworkingConfig.EndpointsConfig{}.Aliases", Honoured),
+    Field("NetworkingConfig.EndpointsConfig{}.DriverOpts", Honoured),
+    Field("NetworkingConfig.EndpointsConfig{}.GwPriority", Honoured),
+    Field("NetworkingConfig.EndpointsConfig{}.NetworkID", Never(TOLD, &[])),
+    Field("NetworkingConfig.EndpointsConfig{}.EndpointID", Never(TOLD, &[])),
+    Field("NetworkingConfig.EndpointsConfig{}.Gateway", Never(TOLD, &[])),
+    Field("NetworkingConfig.EndpointsConfig{}.IPAddress", Honoured),
+    Field("NetworkingConfig.EndpointsConfig{}.IPPrefixLen", Never(TOLD, &[])),
+    Field("NetworkingConfig.EndpointsConfig{}.IPv6Gateway", Honoured),
+    Field("NetworkingConfig.EndpointsConfig{}.GlobalIPv6Address", Honoured),
+    Field("NetworkingConfig.EndpointsConfig{}.GlobalIPv6PrefixLen", Never(TOLD, &[])),
+    Field("NetworkingConfig.EndpointsConfig{}.DNSNames", Never(TOLD, &[])),
 ];
 
 /// Clients look for the `default` that they asked for.
@@ -264,13 +262,12 @@ fn weigh_mounts(value: &Value) -> Result<(), Verdict> {
 
 fn weigh_network_mode(value: &Value) -> Result<(), Verdict> {
     match value.as_str().unwrap_or_default() {
-        "" | "default" | "bridge" | "none" => Ok(()),
         "host" => Err(Verdict::Never(
             "a container VM cannot share its host's network: it has a kernel of its own; use the \
              default network",
         )),
         mode if mode.starts_with("container:") => Err(Verdict::Never(SHARED_KERNEL)),
-        _ => Err(Verdict::NotYet(NETWORKS)),
+        _ => Ok(()),
     }
 }
 

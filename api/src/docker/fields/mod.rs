@@ -11,6 +11,8 @@
 mod commit;
 mod container_create;
 mod exec;
+mod network_connect;
+mod network_create;
 mod queries;
 #[cfg(test)]
 mod tests;
@@ -19,6 +21,8 @@ mod volume_create;
 pub use commit::COMMIT;
 pub use container_create::CONTAINER_CREATE;
 pub use exec::{EXEC_CREATE, EXEC_START};
+pub use network_connect::{NETWORK_CONNECT, NETWORK_DISCONNECT};
+pub use network_create::NETWORK_CREATE;
 pub use queries::QUERIES;
 pub use volume_create::VOLUME_CREATE;
 
@@ -89,6 +93,9 @@ static CREATE_TABLE: LazyLock<Table> = LazyLock::new(|| Table::new(CONTAINER_CRE
 static COMMIT_TABLE: LazyLock<Table> = LazyLock::new(|| Table::new(COMMIT));
 static EXEC_CREATE_TABLE: LazyLock<Table> = LazyLock::new(|| Table::new(EXEC_CREATE));
 static EXEC_START_TABLE: LazyLock<Table> = LazyLock::new(|| Table::new(EXEC_START));
+static NETWORK_CREATE_TABLE: LazyLock<Table> = LazyLock::new(|| Table::new(NETWORK_CREATE));
+static NETWORK_CONNECT_TABLE: LazyLock<Table> = LazyLock::new(|| Table::new(NETWORK_CONNECT));
+static NETWORK_DISCONNECT_TABLE: LazyLock<Table> = LazyLock::new(|| Table::new(NETWORK_DISCONNECT));
 static VOLUME_CREATE_TABLE: LazyLock<Table> = LazyLock::new(|| Table::new(VOLUME_CREATE));
 
 /// Checks the body of `POST /containers/create`: what it holds that is honoured, under the
@@ -165,6 +172,21 @@ pub fn check_exec_start(body: Value) -> Result<Value, Refused> {
 /// As [`check_container_create`], for `POST /volumes/create`.
 pub fn check_volume_create(body: Value) -> Result<Value, Refused> {
     VOLUME_CREATE_TABLE.check("", body)
+}
+
+/// As [`check_container_create`], for `POST /networks/create`.
+pub fn check_network_create(body: Value) -> Result<Value, Refused> {
+    NETWORK_CREATE_TABLE.check("", body)
+}
+
+/// As [`check_container_create`], for `POST /networks/{id}/connect`.
+pub fn check_network_connect(body: Value) -> Result<Value, Refused> {
+    NETWORK_CONNECT_TABLE.check("", body)
+}
+
+/// As [`check_container_create`], for `POST /networks/{id}/disconnect`.
+pub fn check_network_disconnect(body: Value) -> Result<Value, Refused> {
+    NETWORK_DISCONNECT_TABLE.check("", body)
 }
 
 /// Checks the query of a request to `endpoint` (`GET /containers/json`): what it holds that is

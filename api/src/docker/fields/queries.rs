@@ -86,7 +86,7 @@ pub const QUERIES: &[(&str, &[Field])] = &[
             Field(
                 "link",
                 Never(
-                    "classic links are not supported, so there is none to remove",
+                    "a link is a name, which goes with its container; leave --link out",
                     &[Text("0"), Text("false")],
                 ),
             ),
@@ -103,7 +103,7 @@ pub const QUERIES: &[(&str, &[Field])] = &[
             Field(
                 "manifests",
                 NotYet(
-                    "only one platform of an image is kept, and no manifests",
+                    "only one platform of an image is kept, and no manifests; leave it out",
                     &[Text("0"), Text("false")],
                 ),
             ),
@@ -114,7 +114,7 @@ pub const QUERIES: &[(&str, &[Field])] = &[
         &[Field(
             "manifests",
             NotYet(
-                "only one platform of an image is kept, and no manifests",
+                "only one platform of an image is kept, and no manifests; leave it out",
                 &[Text("0"), Text("false")],
             ),
         )],
@@ -197,6 +197,10 @@ pub const QUERIES: &[(&str, &[Field])] = &[
         ],
     ),
     ("GET /system/df", &[Field("type", Honoured)]),
+    ("POST /networks/create", &[]),
+    ("DELETE /networks/{id}", &[]),
+    ("POST /networks/{id}/connect", &[]),
+    ("POST /networks/{id}/disconnect", &[]),
     ("GET /networks", &[Field("filters", Honoured)]),
     ("GET /networks/{id}", &[Field("verbose", Honoured), Field("scope", Honoured)]),
     (

@@ -47,6 +47,9 @@ fn every_field_of_a_body_has_a_row_and_every_row_a_field() {
         ("/containers/{id}/exec", EXEC_CREATE, 10),
         ("/exec/{id}/start", EXEC_START, 2),
         ("/volumes/create", VOLUME_CREATE, 15),
+        ("/networks/create", NETWORK_CREATE, 15),
+        ("/networks/{id}/connect", NETWORK_CONNECT, 15),
+        ("/networks/{id}/disconnect", NETWORK_DISCONNECT, 1),
     ] {
         check_body(&document, path, table, least);
     }
@@ -67,6 +70,29 @@ fn check_body(document: &Value, path: &str, table: &[Field], least: usize) {
     let invented: Vec<_> = rows.difference(&fields).collect();
     assert!(missing.is_empty(), "fields without a row: {missing:?}");
     assert!(invented.is_empty(), "rows without a field: {invented:?}");
+}
+
+#[test]
+fn every_refusal_says_what_to_do_instead() {
+    let bodies = [
+        CONTAINER_CREATE,
+        COMMIT,
+        EXEC_CREATE,
+        EXEC_START,
+        VOLUME_CREATE,
+        NETWORK_CREATE,
+        NETWORK_CONNECT,
+        NETWORK_DISCONNECT,
+    ];
+    let rows = bodies.into_iter().chain(QUERIES.iter().map(|(_, rows)| *rows)).flatten();
+    for Field(path, rule) in rows {
+        match rule {
+            Rule::Never(reason, _) | Rule::NotYet(reason, _) => {
+                assert!(reason.contains("; "), "{path}: {reason}");
+            }
+            Rule::Honoured | Rule::Weighed(_) | Rule::Within => {}
+        }
+    }
 }
 
 #[test]
@@ -185,12 +211,38 @@ fn a_volume_of_a_swarm_is_refused_and_one_that_is_none_is_not() {
 
 #[test]
 fn a_key_of_a_map_asks_for_something_whatever_its_value() {
-    let said = check(json!({"HostConfig": {"PortBindings": {"80/tcp": []}}}));
-    assert!(said.contains("not supported yet"), "{said}");
-    let nothing = check(json!({"HostConfig": {"PortBindings": {}}}));
-    assert!(nothing.starts_with('{'), "{nothing}");
+    let options = |options: Value| {
+        let body = json!({"Name": "web", "IPAM": {"Options": options}});
+        check_network_create(body)
+            .map_or_else(|refused| refused.to_string(), |kept| kept.to_string())
+    };
+    let said = options(json!({"a": ""}));
+    assert!(said.contains("IPAM.Options is refused"), "{said}");
+    assert!(options(json!({})).starts_with('{'));
     let endpoint = json!({"EndpointsConfig": {"default": {"IPAMConfig": {"IPv4Address": ""}}}});
     assert!(check(json!({"NetworkingConfig": endpoint})).starts_with('{'));
+}
+
+#[test]
+fn what_networks_cannot_be_is_refused_by_name() {
+    let check = |field: &str, value: Value| {
+        check_network_create(json!({"Name": "web", field: value}))
+            .map_or_else(|refused| refused.to_string(), |kept| kept.to_string())
+    };
+    for (field, value) in [
+        ("Scope", json!("swarm")),
+        ("Ingress", json!(true)),
+        ("ConfigOnly", json!(true)),
+        ("ConfigFrom", json!({"Network": "other"})),
+        ("EnableIPv4", json!(false)),
+    ] {
+        let said = check(field, value);
+        assert!(said.starts_with(&format!("{field} is refused")), "{said}");
+    }
+    assert_eq!(check("Scope", json!("local")), r#"{"Name":"web"}"#);
+    assert_eq!(check("ConfigFrom", json!({"Network": ""})), r#"{"Name":"web"}"#);
+    assert!(check("IPAM", json!({"Driver": "dhcp"})).starts_with("IPAM.Driver is refused"));
+    assert!(check("IPAM", json!({"Driver": "default", "Config": []})).starts_with('{'));
 }
 
 #[test]

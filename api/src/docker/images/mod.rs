@@ -70,7 +70,11 @@ pub async fn inspect(call: &Call) -> Result<Answer, DockerError> {
     {
         shown["Parent"] = json!(written(parent));
     }
-    if call.version.is_before(45) {
+    // Compose 1 asks for the newest version, and cannot make a service anew without what that has dropped.
+    let client = call.request.headers().get(hyper::header::USER_AGENT);
+    let is_old_compose =
+        client.is_some_and(|name| name.as_bytes().starts_with(b"docker-compose/1."));
+    if call.version.is_before(45) || is_old_compose {
         image::add_container(&mut shown, found);
     }
     image::add_virtual_size(&mut shown, call.version);

@@ -4,7 +4,7 @@
 use super::{Committer, datastore_of, host_that, written};
 use crate::docker::answer::Answer;
 use crate::docker::call::{Call, View};
-use crate::docker::containers::errand::send_archive;
+use crate::docker::containers::download::send_archive;
 use crate::docker::error::DockerError;
 use crate::docker::translate::reference::{self, Reference};
 use crate::docker::translate::removal::name_of;

@@ -1,15 +1,16 @@
-//! `Capacity` of a volume, as clients write it: `10GB`, or a plain number of megabytes.
+//! The capacity of a volume, as clients write it: `10GB`, or a plain number of megabytes.
 
 use super::{Invalid, request};
 use berth_model::Bytes;
 use berth_model::volume::{SIZE_MAX, SIZE_MIN};
 
-pub fn read(text: &str) -> Result<Bytes, Invalid> {
+/// `what` is the option or label that says it.
+pub fn read(what: &str, text: &str) -> Result<Bytes, Invalid> {
     let is_plain = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
     let size = if is_plain { request::size(&format!("{text}M")) } else { request::size(text) };
     size.ok().filter(|size| (SIZE_MIN..=SIZE_MAX).contains(size)).ok_or_else(|| {
         Invalid::bad(format!(
-            "invalid Capacity \"{text}\": give megabytes as a plain number, or a size with B, KB, MB, \
+            "invalid {what} \"{text}\": give megabytes as a plain number, or a size with B, KB, MB, \
              GB or TB, from 16MB to 16TB"
         ))
     })
@@ -30,14 +31,14 @@ mod tests {
             ("20000000B", Bytes(20_000_000)),
             ("16TB", Bytes::gib(16 << 10)),
         ] {
-            assert_eq!(read(text), Ok(size), "{text}");
+            assert_eq!(read("Capacity", text), Ok(size), "{text}");
         }
     }
 
     #[test]
     fn what_is_no_size_or_out_of_bounds_is_refused_by_name() {
         for text in ["", "15", "17TB", "1.5GB", "-1", "ten", "10XB", "99999999999999999999"] {
-            let refused = read(text).unwrap_err().to_string();
+            let refused = read("Capacity", text).unwrap_err().to_string();
             assert!(
                 refused.starts_with(&format!("invalid Capacity \"{text}\": give")),
                 "{refused}"

@@ -6,13 +6,15 @@
 use super::health::{self, HealthWish};
 use super::request::CreateRequest;
 use super::spec::{FOR_EVER, STOP_TIMEOUT_SECONDS};
-use super::{host_config, mounts, network, signal, time, volume};
-use berth_model::container::{Ended, NetworkMode};
+use super::{host_config, mounts, nic, signal, time, volume};
+use berth_model::container::Ended;
+use berth_model::network::DEFAULT_NETWORK;
 use berth_model::volume::Mount;
-use berth_model::{ContainerVm, Exit, Host, Image, Timestamp, VmState, Volume};
+use berth_model::{
+    ContainerId, ContainerVm, Exit, Host, Image, Network, Timestamp, VmState, Volume,
+};
 use bollard_stubs::models::{
-    ContainerConfig, ContainerInspectResponse, ContainerState, ContainerStateStatusEnum,
-    DriverData, EndpointSettings, NetworkSettings,
+    ContainerConfig, ContainerInspectResponse, ContainerState, ContainerStateStatusEnum, DriverData,
 };
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
@@ -29,6 +31,10 @@ pub struct Surroundings<'a> {
     pub image: Option<&'a Image>,
     /// Those that it mounts, and where each lies.
     pub volumes: Vec<(&'a Volume, String)>,
+    /// Those that it is on.
+    pub networks: Vec<&'a Network>,
+    /// Names of those that its links lead to by their ids.
+    pub linked: BTreeMap<ContainerId, &'a str>,
 }
 
 /// Docker's word for where a container VM stands.
@@ -119,10 +125,11 @@ pub fn inspect(vm: &ContainerVm, around: &Surroundings<'_>) -> Value {
         app_armor_profile: Some(String::new()),
         graph_driver: Some(DriverData { name: DRIVER.to_owned(), ..DriverData::default() }),
         config: Some(config(vm, &request, around)),
-        network_settings: Some(network_settings(vm)),
+        network_settings: Some(nic::network_settings(vm, around)),
         ..ContainerInspectResponse::default()
     };
     let mut value = json!(response);
+    show_default_network(&mut value["NetworkSettings"]);
     value["HostConfig"] = host_config::show(vm, &asked["HostConfig"]);
     let mut mounts = memory(vm);
     mounts.extend(volumes(vm, around));
@@ -146,13 +153,30 @@ pub fn inspect(vm: &ContainerVm, around: &Surroundings<'_>) -> Value {
     value
 }
 
+/// Its place on the default network stands beside `Networks`, too, where scripts look for it.
+fn show_default_network(settings: &mut Value) {
+    for (member, nothing) in [
+        ("EndpointID", json!("")),
+        ("Gateway", json!("")),
+        ("GlobalIPv6Address", json!("")),
+        ("GlobalIPv6PrefixLen", json!(0)),
+        ("IPAddress", json!("")),
+        ("IPPrefixLen", json!(0)),
+        ("IPv6Gateway", json!("")),
+        ("MacAddress", json!("")),
+    ] {
+        let shown = settings["Networks"][DEFAULT_NETWORK].get(member).cloned();
+        settings[member] = shown.filter(|shown| !shown.is_null()).unwrap_or(nothing);
+    }
+}
+
 /// The create request, if the container VM was made by one.
 pub fn read_request(vm: &ContainerVm) -> CreateRequest {
     CreateRequest::read(checked_request(vm)).unwrap_or_default()
 }
 
 /// The same as it was let through; null if there is none.
-fn checked_request(vm: &ContainerVm) -> Value {
+pub fn checked_request(vm: &ContainerVm) -> Value {
     serde_json::from_str(&vm.spec.docker_request)
         .ok()
         .and_then(|body| super::super::fields::check_container_create(body).ok())
@@ -308,32 +332,6 @@ fn environment(vm: &ContainerVm, request: &CreateRequest) -> Vec<String> {
     names.chain(&vm.spec.environment).cloned().collect()
 }
 
-/// Docker's word for the network.
-pub fn network_mode(mode: NetworkMode) -> &'static str {
-    match mode {
-        NetworkMode::None => "none",
-        NetworkMode::Egress => "bridge",
-    }
-}
-
-pub fn network_settings(vm: &ContainerVm) -> NetworkSettings {
-    let settings = EndpointSettings {
-        network_id: Some(network::of(vm.spec.network).id(vm.endpoint())),
-        endpoint_id: Some(String::new()),
-        gateway: Some(String::new()),
-        ip_address: Some(String::new()),
-        ip_prefix_len: Some(0),
-        mac_address: Some(String::new()),
-        ..EndpointSettings::default()
-    };
-    NetworkSettings {
-        sandbox_id: Some(String::new()),
-        sandbox_key: Some(String::new()),
-        ports: Some([].into()),
-        networks: Some([(network_mode(vm.spec.network).to_owned(), settings)].into()),
-    }
-}
-
 #[cfg(test)]
 pub mod tests {
     use super::super::spec::Wanted;
@@ -342,8 +340,7 @@ pub mod tests {
     use super::*;
     use berth_model::image::ImageConfig;
     use berth_model::{
-        Bytes, ContainerId, EndpointId, Epoch, Explanation, HostId, Meta, MilliCpus, Resources,
-        VolumeMount,
+        Bytes, EndpointId, Epoch, Explanation, HostId, Meta, MilliCpus, Resources, VolumeMount,
     };
     use proptest::prelude::*;
 
@@ -359,6 +356,7 @@ pub mod tests {
             health: None,
             comes_back: false,
             ended_before: None,
+            failed_on: Box::default(),
             id: ContainerId::from_bytes([7; 32]),
             name: "web".to_owned(),
             spec: std::sync::Arc::new(merged(wanted, config).unwrap().spec),

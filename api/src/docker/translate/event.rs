@@ -1,7 +1,8 @@
 //! What happened, in the words of `docker events`.
 
 use super::filter::Filters;
-use super::{network, volume};
+use super::{network, nic, volume};
+use berth_model::container::NetworkMode;
 use berth_model::{Deed, Happening, Named};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -65,6 +66,18 @@ pub fn messages(happening: &Happening) -> Vec<Message> {
             let driver = ("driver".to_owned(), volume::DRIVER.to_owned());
             ("volume", name.clone(), [driver].into())
         }
+        // As above.
+        Named::Network { name, .. } if name.is_empty() => {
+            ("network", String::new(), BTreeMap::new())
+        }
+        Named::Network { id, name, container, outer } => {
+            let driver = if *outer { network::EXTERNAL } else { network::DRIVER };
+            let mut attributes = network_attributes(name, driver);
+            if let Some(container) = container {
+                attributes.insert("container".to_owned(), container.to_string());
+            }
+            ("network", id.to_string(), attributes)
+        }
     };
     attributes.extend(more.into_iter().map(|(name, value)| (name.to_owned(), value)));
     let own = Message { kind, action, id, attributes, time_ns };
@@ -78,20 +91,27 @@ pub fn messages(happening: &Happening) -> Vec<Message> {
     let Named::Container { id, network: mode, .. } = &happening.told.subject else {
         return vec![own];
     };
-    let network = network::of(*mode);
-    let attributes = [
-        ("container".to_owned(), id.to_string()),
-        ("name".to_owned(), network.name.to_owned()),
-        ("type".to_owned(), network.driver.to_owned()),
-    ];
+    let driver = match mode {
+        NetworkMode::None => "null",
+        NetworkMode::Egress => network::DRIVER,
+        // The fleet tells of each of its networks.
+        NetworkMode::Attached(_) => return vec![own],
+    };
+    let name = nic::network_mode(mode);
+    let mut attributes = network_attributes(name, driver);
+    attributes.insert("container".to_owned(), id.to_string());
     let other = Message {
         kind: "network",
         action: connection.to_owned(),
-        id: network.id(happening.endpoint),
-        attributes: attributes.into(),
+        id: network::predefined_id(happening.endpoint, name).to_string(),
+        attributes,
         time_ns,
     };
     vec![other, own]
+}
+
+fn network_attributes(name: &str, driver: &str) -> BTreeMap<String, String> {
+    [("name".to_owned(), name.to_owned()), ("type".to_owned(), driver.to_owned())].into()
 }
 
 type More = Vec<(&'static str, String)>;
@@ -144,6 +164,8 @@ fn told(deed: &Deed) -> (String, More) {
         Deed::Saved => word("save", vec![]),
         Deed::Tagged => word("tag", vec![]),
         Deed::Untagged => word("untag", vec![]),
+        Deed::Connected => word("connect", vec![]),
+        Deed::Disconnected => word("disconnect", vec![]),
         Deed::Pruned { reclaimed } => word("prune", vec![("reclaimed", reclaimed.0.to_string())]),
     }
 }
@@ -217,8 +239,7 @@ pub fn is_between(message: &Message, since: Option<u64>, until: Option<u64>) -> 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use berth_model::container::NetworkMode;
-    use berth_model::{ContainerId, EndpointId, Epoch, ExecId, Health, Timestamp, Told};
+    use berth_model::{ContainerId, EndpointId, Epoch, ExecId, Health, NetworkId, Timestamp, Told};
 
     fn happening(deed: Deed) -> Happening {
         let subject = Named::Container {
@@ -282,6 +303,45 @@ mod tests {
         }
         let pruned = show(&told("", Deed::Pruned { reclaimed: berth_model::Bytes(7) }));
         assert_eq!(pruned["Actor"], json!({"ID": "", "Attributes": {"reclaimed": "7"}}));
+    }
+
+    #[test]
+    fn a_network_is_told_with_who_was_connected() {
+        let told = |name: &str, container, deed| {
+            let (id, outer) = (NetworkId::from_bytes([3; 32]), name == "lan");
+            let subject = Named::Network { id, name: name.to_owned(), container, outer };
+            let endpoint = EndpointId::from_bytes([1; 16]);
+            let told = Told { subject, deed };
+            let all = messages(&Happening { index: 5, at: Timestamp(7_500), endpoint, told });
+            assert_eq!(all.len(), 1);
+            show(&all[0])
+        };
+        let container = ContainerId::from_bytes([7; 32]);
+        let connected = told("web", Some(container), Deed::Connected);
+        let attributes =
+            json!({"name": "web", "type": "bridge", "container": container.to_string()});
+        assert_eq!(connected["Actor"]["Attributes"], attributes);
+        assert_eq!(
+            (&connected["Type"], &connected["Action"]),
+            (&json!("network"), &json!("connect"))
+        );
+        let removed = told("web", None, Deed::Removed);
+        assert_eq!(removed["Action"], "destroy");
+        assert_eq!(removed["Actor"]["Attributes"], json!({"name": "web", "type": "bridge"}));
+        let removed = told("lan", None, Deed::Removed);
+        assert_eq!(removed["Actor"]["Attributes"], json!({"name": "lan", "type": "external"}));
+        let pruned = told("", None, Deed::Pruned { reclaimed: berth_model::Bytes(0) });
+        assert_eq!(pruned["Actor"], json!({"ID": "", "Attributes": {"reclaimed": "0"}}));
+    }
+
+    #[test]
+    fn one_on_networks_has_no_other_events_of_them_than_the_fleet_tells() {
+        let mut started = happening(Deed::Started);
+        if let Named::Container { network, .. } = &mut started.told.subject {
+            *network = NetworkMode::Attached(Box::default());
+        }
+        let actions = messages(&started).into_iter().map(|message| message.action);
+        assert_eq!(actions.collect::<Vec<_>>(), ["start"]);
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! `HostConfig` of inspect: what was decided from the spec, what was only asked for as it was asked.
 
-use super::container::network_mode;
+use super::nic;
 use super::request::{self, HostConfig};
 use super::restart;
 use berth_model::confinement::{MASKED_PATHS, READ_ONLY_PATHS};
@@ -8,7 +8,7 @@ use berth_model::{ContainerVm, MilliCpus};
 use serde_json::{Value, json};
 
 /// Shown as the client wrote them; nothing changes them after create.
-const ECHOED: [&str; 25] = [
+const ECHOED: [&str; 28] = [
     "Annotations",
     "Binds",
     "CapAdd",
@@ -21,10 +21,13 @@ const ECHOED: [&str; 25] = [
     "GroupAdd",
     "Init",
     "Isolation",
+    "Links",
     "LogConfig",
     "MemorySwappiness",
     "Mounts",
     "OomScoreAdj",
+    "PortBindings",
+    "PublishAllPorts",
     "ReadonlyRootfs",
     "Runtime",
     "SecurityOpt",
@@ -77,7 +80,7 @@ pub fn show(vm: &ContainerVm, asked: &Value) -> Value {
         // No swap: the sum of memory and swap is the memory.
         "MemorySwap": spec.demand.memory.0,
         "NanoCpus": nano,
-        "NetworkMode": network_mode(spec.network),
+        "NetworkMode": network_mode(vm, asked),
         "PidsLimit": confinement.pids_limit,
         "ReadonlyPaths": paths(&confinement.read_only_paths, &READ_ONLY_PATHS),
         "RestartPolicy": restart::show(spec.restart),
@@ -87,6 +90,14 @@ pub fn show(vm: &ContainerVm, asked: &Value) -> Value {
         shown.extend(decided);
     }
     shown
+}
+
+/// As it was asked for; the default has a name.
+fn network_mode<'a>(vm: &ContainerVm, asked: &'a Value) -> &'a str {
+    match asked["NetworkMode"].as_str() {
+        None | Some("" | "default") => nic::network_mode(&vm.spec.network),
+        Some(mode) => mode,
+    }
 }
 
 /// Clients write a swappiness of -1 where nobody chose one.
@@ -106,7 +117,7 @@ fn cpu(ours: MilliCpus, asked: &Value) -> (u64, i64, i64) {
     }
 }
 
-/// As they were asked for at create, unless an update made them count otherwise.
+/// As they were asked for, where they count as these do.
 pub fn cpu_shares(ours: Option<u16>, asked: Option<u64>) -> u64 {
     let own = asked.filter(|asked| request::our_shares(*asked) == ours.map(u64::from));
     own.unwrap_or_else(|| ours.map_or(0, |ours| u64::from(ours) * 1024 / 100))

@@ -3,7 +3,7 @@
 use super::container::{self, Surroundings};
 use super::filter::Filters;
 use super::reference::{self, Reference};
-use super::{Invalid, network, time};
+use super::{Invalid, nic, ports, time};
 use berth_model::{ContainerVm, Health, Timestamp, VmState};
 use regex_lite::Regex;
 use serde_json::{Value, json};
@@ -59,7 +59,7 @@ impl Listing {
             }
         }
         for port in self.filters.values("expose").iter().chain(self.filters.values("publish")) {
-            ports(port)?;
+            expect_ports(port)?;
         }
         for pattern in self.filters.values("name") {
             name_pattern(pattern)?;
@@ -75,13 +75,14 @@ impl Listing {
 
     /// The container VMs to show, newest first. `named` finds the one that a `before` or `since`
     /// names; `is_ancestor` says whether a name or id means the container VM's image, `mounts` whether it
-    /// has a volume of that name or at that path.
+    /// has a volume of that name or at that path, `is_on` whether it is on a network.
     pub fn select<'a>(
         &self,
         vms: impl Iterator<Item = &'a ContainerVm>,
         named: impl Fn(&str) -> Option<&'a ContainerVm>,
         is_ancestor: impl Fn(&str, &ContainerVm) -> bool,
         mounts: impl Fn(&str, &ContainerVm) -> bool,
+        is_on: impl Fn(&str, &ContainerVm) -> bool,
     ) -> Result<Vec<&'a ContainerVm>, Invalid> {
         let bound = |name: &str| match self.filters.values(name).last() {
             None => Ok(None),
@@ -99,6 +100,7 @@ impl Listing {
             .filter(|vm| self.fits(vm))
             .filter(|vm| self.filters.pass("ancestor", |wanted| is_ancestor(wanted, vm)))
             .filter(|vm| self.filters.pass("volume", |wanted| mounts(wanted, vm)))
+            .filter(|vm| self.filters.pass("network", |wanted| is_on(wanted, vm)))
             .collect();
         shown.sort_unstable_by_key(|vm| std::cmp::Reverse(age(vm)));
         shown.truncate(self.limit.unwrap_or(usize::MAX));
@@ -118,16 +120,12 @@ impl Listing {
             })
             && filters.pass("status", |wanted| wanted == container::status(vm))
             && filters.pass("exited", |code| code.parse().ok() == exit && exit.is_some())
-            && filters.pass("network", |wanted| {
-                let network = network::of(vm.spec.network);
-                wanted == network.name || network.id(vm.endpoint()).starts_with(wanted)
-            })
             && filters.pass("health", |wanted| {
                 wanted == vm.health.map_or("none", Health::name)
             })
             && filters.pass("expose", |wanted| exposes(vm, wanted))
-            // Nothing is published yet, nothing is a task of a swarm, and nothing isolated but thus.
-            && filters.values("publish").is_empty()
+            && filters.pass("publish", |wanted| ports::publishes(vm, wanted))
+            // Nothing is a task of a swarm, and nothing isolated but thus.
             && filters.truth("is-task").is_ok_and(|wanted| wanted != Some(true))
             && filters.pass("isolation", |wanted| matches!(wanted, "" | "default"))
             && filters.pass_labels(&vm.spec.labels)
@@ -140,35 +138,20 @@ pub fn name_pattern(wanted: &str) -> Result<Regex, Invalid> {
         .map_err(|error| Invalid::bad(format!("invalid filter 'name={wanted}': {error}")))
 }
 
-/// First and last port, and the protocol: `80`, `8000-8010/udp`.
-fn ports(wanted: &str) -> Result<(u16, u16, &str), Invalid> {
-    let (range, protocol) = wanted.split_once('/').unwrap_or((wanted, "tcp"));
-    let (first, last) = range.split_once('-').unwrap_or((range, range));
-    match (first.parse(), last.parse()) {
-        (Ok(first), Ok(last)) if first <= last => Ok((first, last, protocol)),
-        _ => Err(Invalid::bad(format!("invalid filter: {wanted:?} is no port"))),
+fn expect_ports(wanted: &str) -> Result<(), Invalid> {
+    match ports::range(wanted) {
+        Some(_) => Ok(()),
+        None => Err(Invalid::bad(format!("invalid filter: {wanted:?} is no port"))),
     }
 }
 
 fn exposes(vm: &ContainerVm, wanted: &str) -> bool {
-    let Ok((first, last, protocol)) = ports(wanted) else { return false };
+    let Some((first, last, protocol)) = ports::range(wanted) else { return false };
     vm.spec
         .exposed_ports
         .iter()
-        .filter_map(|exposed| ports(exposed).ok())
+        .filter_map(|exposed| ports::range(exposed))
         .any(|(from, to, kind)| kind == protocol && from <= last && first <= to)
-}
-
-/// Exposed ports of one that runs; none is published yet.
-fn ports_of(vm: &ContainerVm) -> Value {
-    if !matches!(vm.state, VmState::Running { .. }) {
-        return json!([]);
-    }
-    let exposed = vm.spec.exposed_ports.iter().filter_map(|exposed| ports(exposed).ok());
-    let each = exposed.flat_map(|(first, last, protocol)| {
-        (first..=last).map(move |port| json!({"PrivatePort": port, "Type": protocol}))
-    });
-    Value::Array(each.collect())
 }
 
 /// Where a container VM stands in the order of creation; several may share an index.
@@ -185,12 +168,12 @@ pub fn summary(vm: &ContainerVm, around: &Surroundings<'_>, now: Timestamp) -> V
         "ImageID": format!("sha256:{}", vm.spec.image),
         "Command": command(vm),
         "Created": time::seconds(vm.meta.created_at),
-        "Ports": ports_of(vm),
+        "Ports": ports::summary(vm, around),
         "Labels": container::labels(vm, around),
         "State": container::status(vm),
         "Status": told(vm, now),
-        "HostConfig": {"NetworkMode": container::network_mode(vm.spec.network)},
-        "NetworkSettings": {"Networks": container::network_settings(vm).networks},
+        "HostConfig": {"NetworkMode": nic::first_network(vm, around)},
+        "NetworkSettings": {"Networks": nic::network_settings(vm, around).networks},
         "Mounts": container::volumes(vm, around),
     })
 }
@@ -258,10 +241,10 @@ fn told(vm: &ContainerVm, now: Timestamp) -> String {
 #[cfg(test)]
 mod tests {
     use super::super::container::tests::{exited, running, vm};
+    use super::super::network;
     use super::super::spec::Wanted;
     use super::super::spec::tests::image;
     use super::*;
-    use berth_model::container::NetworkMode;
     use berth_model::image::ImageConfig;
     use berth_model::{ContainerId, Image};
 
@@ -287,7 +270,8 @@ mod tests {
             let named = |name: &str| vms.iter().find(|vm| vm.name == name);
             let is_ancestor = |wanted: &str, _: &ContainerVm| wanted == "busybox";
             let mounts = |wanted: &str, vm: &ContainerVm| wanted == "data" && vm.name == "db";
-            let found = listing.select(vms.iter(), named, is_ancestor, mounts)?;
+            let is_on = |wanted: &str, _: &ContainerVm| wanted == "bridge";
+            let found = listing.select(vms.iter(), named, is_ancestor, mounts, is_on)?;
             Ok(found.iter().map(|vm| vm.name.as_str()).collect::<Vec<_>>().join(" "))
         };
         list().unwrap_or_else(|invalid| invalid.to_string())
@@ -319,9 +303,7 @@ mod tests {
         assert_eq!(check(true, None, r#"{"expose":["80"]}"#), "");
         assert_eq!(check(true, None, r#"{"name":["w.b"]}"#), "web");
         assert_eq!(check(true, None, r#"{"network":["none"]}"#), "");
-        let id = network::of(NetworkMode::Egress).id(vm(running(), Wanted::default()).endpoint());
-        let by_id = format!(r#"{{"network":["{}"],"name":["web"]}}"#, &id[..12]);
-        assert_eq!(check(true, None, &by_id), "web");
+        assert_eq!(check(true, None, r#"{"network":["bridge"],"name":["web"]}"#), "web");
         assert!(check(true, None, r#"{"frob":["x"]}"#).starts_with("invalid filter 'frob'"));
     }
 
@@ -355,7 +337,7 @@ mod tests {
     fn a_network_has_the_id_that_it_is_listed_by() {
         let vm = vm(running(), Wanted::default());
         let around = Surroundings::default();
-        let id = network::of(vm.spec.network).id(vm.endpoint());
+        let id = network::predefined_id(vm.endpoint(), "bridge").to_string();
         for shown in [summary(&vm, &around, Timestamp(0)), container::inspect(&vm, &around)] {
             assert_eq!(shown["NetworkSettings"]["Networks"]["bridge"]["NetworkID"], id);
         }

@@ -4,7 +4,8 @@
 //! `listing` show container VMs as Docker does, `exec` processes beside their main one, `image` shows images;
 //! `removal`, `making` and `transfer` are what becomes of them, `search` finds others; `signal`, `time`, `name`,
 //! `reference`, `capacity` and `filter` are the small notations; `mounts`, `confinement`, `tmpfs`, `health`,
-//! `restart` and `log` are parts of a create request; `volume` is one that is to be made;
+//! `restart`, `log`, `nic` and `ports` are parts of a create request; `volume` and `network` are those that are to
+//! be made;
 //! `top`, `stats` and `archive` show what guests say; `frame` and `detach` are the notations of
 //! attached streams.
 //!
@@ -33,6 +34,8 @@ pub mod making;
 pub mod mounts;
 pub mod name;
 pub mod network;
+pub mod nic;
+pub mod ports;
 pub mod reference;
 pub mod removal;
 pub mod request;
@@ -124,6 +127,8 @@ mod tests {
             if let Ok(checked) = fields::check_container_create(body)
                 && let Ok(request) = request::CreateRequest::read(checked)
                 && mounts::read(&request).is_ok()
+                && nic::wishes(&request).is_ok()
+                && ports::read(&request, &[]).is_ok()
                 && let Ok(wanted) = request.wanted()
             {
                 let config = berth_model::image::ImageConfig::default();
@@ -136,7 +141,7 @@ mod tests {
             let _ = signal::parse(&text);
             let _ = reference::parse(&text);
             let _ = name::checked(&text);
-            let _ = capacity::read(&text);
+            let _ = capacity::read("capacity", &text);
             let _ = search::place(&text);
             let _ = time::parse_ns("since", &text);
             let _ = filter::Filters::parse(&text, &["label"]);

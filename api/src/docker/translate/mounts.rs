@@ -6,7 +6,7 @@
 use super::Invalid;
 use super::request::{CreateRequest, HostConfig};
 use super::tmpfs::{self, TmpfsOptions};
-use super::volume::{self, VolumeRequest, VolumeWish};
+use super::volume::{VolumeRequest, VolumeWish};
 use serde::Deserialize;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
@@ -73,10 +73,10 @@ impl Default for Wish {
 pub fn read(request: &CreateRequest) -> Result<Wishes, Invalid> {
     let nothing = HostConfig::default();
     let host = request.host_config.as_ref().unwrap_or(&nothing);
-    volume::check_driver(host.volume_driver.as_deref())?;
     let memory = tmpfs::read(host)?.iter().map(|mount| clean(&mount.path)).collect();
     let mut wishes = Wishes { memory, ..Wishes::default() };
-    let binds = host.binds.iter().flatten().map(|bind| of_bind(bind));
+    let driver = host.volume_driver.as_deref();
+    let binds = host.binds.iter().flatten().map(|bind| of_bind(bind, driver));
     let mounts = host.mounts.iter().flatten().filter(|mount| !mount.is_memory()).map(of_mount);
     for wish in binds.chain(mounts) {
         let (path, wish) = wish?;
@@ -93,7 +93,7 @@ pub fn read(request: &CreateRequest) -> Result<Wishes, Invalid> {
 }
 
 /// `name:/path`, `name:/path:ro,nocopy`, or a path alone.
-fn of_bind(bind: &str) -> Result<(String, Wish), Invalid> {
+fn of_bind(bind: &str, driver: Option<&str>) -> Result<(String, Wish), Invalid> {
     let parts: Vec<&str> = bind.split(':').collect();
     let (name, path, modes) = match parts.as_slice() {
         [path] => (None, *path, ""),
@@ -101,7 +101,8 @@ fn of_bind(bind: &str) -> Result<(String, Wish), Invalid> {
         [name, path, modes] => (Some(*name), *path, *modes),
         _ => return Err(Invalid::bad(format!("invalid volume specification: '{bind}'"))),
     };
-    let request = VolumeRequest { name: name.map(str::to_owned), ..VolumeRequest::default() };
+    let (name, driver) = (name.map(str::to_owned), driver.map(str::to_owned));
+    let request = VolumeRequest { name, driver, ..VolumeRequest::default() };
     let (read_only, copy) = read_modes(modes)?;
     Ok((target(path)?, Wish { volume: request.wish()?, read_only, copy }))
 }
@@ -279,7 +280,10 @@ mod tests {
             (refused(json!({"Binds": ["a1:/p:ro:x"]})), "invalid volume specification"),
             (refused(json!({"Binds": ["a b:/p"]})), "includes invalid characters"),
             (refused(json!({"VolumesFrom": [":ro"]})), "malformed volumes-from"),
-            (refused(json!({"VolumeDriver": "nfs"})), "plugin \"nfs\" not found"),
+            (
+                refused(json!({"VolumeDriver": "nfs", "Binds": ["a1:/p"]})),
+                "plugin \"nfs\" not found",
+            ),
             (mount(json!({"Target": "/p"})), "mount type unknown"),
             (mount(json!({"Type": "volume"})), "field Target must not be empty"),
             (

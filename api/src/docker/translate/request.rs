@@ -6,6 +6,8 @@ use super::confinement::{self, UlimitWish};
 use super::health::HealthWish;
 use super::log::LogWish;
 use super::mounts::Mount;
+use super::nic::EndpointRequest;
+use super::ports::Binding;
 use super::restart::{self, RestartWish};
 use super::spec::{DiskSize, FOR_EVER, MEMORY_MIN, Wanted};
 use super::{Invalid, host_config, signal};
@@ -35,6 +37,7 @@ pub struct CreateRequest {
     pub working_dir: Option<String>,
     pub entrypoint: Option<Words>,
     pub network_disabled: Option<bool>,
+    pub mac_address: Option<String>,
     pub labels: Option<BTreeMap<String, String>>,
     pub stop_signal: Option<String>,
     pub stop_timeout: Option<i64>,
@@ -60,6 +63,9 @@ pub struct HostConfig {
     #[serde(rename = "ContainerIDFile")]
     pub container_id_file: Option<String>,
     pub network_mode: Option<String>,
+    pub links: Option<Vec<String>>,
+    pub port_bindings: Option<BTreeMap<String, Option<Vec<Binding>>>>,
+    pub publish_all_ports: Option<bool>,
     pub auto_remove: Option<bool>,
     pub console_size: Option<[u16; 2]>,
     pub dns: Option<Vec<String>>,
@@ -93,7 +99,7 @@ pub struct HostConfig {
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct NetworkingConfig {
-    pub endpoints_config: Option<BTreeMap<String, Value>>,
+    pub endpoints_config: Option<BTreeMap<String, Option<EndpointRequest>>>,
 }
 
 /// A command line: a list of words, or one text that is one word.
@@ -189,6 +195,7 @@ impl CreateRequest {
         (rows > 0 && columns > 0).then_some((rows, columns))
     }
 
+    /// Only whether there are any: which, `nic::wishes` says.
     fn network(&self, host: &HostConfig) -> Result<NetworkMode, Invalid> {
         let mode = host.network_mode.as_deref().unwrap_or_default();
         let disabled = self.network_disabled.unwrap_or(false) || mode == "none";
@@ -200,7 +207,17 @@ impl CreateRequest {
                 )));
             }
         }
-        Ok(if disabled { NetworkMode::None } else { NetworkMode::Egress })
+        if !disabled {
+            return Ok(NetworkMode::Egress);
+        }
+        let binds = host.port_bindings.iter().flat_map(BTreeMap::values).flatten();
+        if host.publish_all_ports.unwrap_or(false) || binds.flatten().next().is_some() {
+            return Err(Invalid::bad(
+                "conflicting options: a container without networks publishes no ports; leave -p and -P \
+                 out, or give it a network",
+            ));
+        }
+        Ok(NetworkMode::None)
     }
 }
 
@@ -367,7 +384,7 @@ fn extra_host(line: &str) -> Result<(String, String), Invalid> {
         .ok_or_else(|| Invalid::bad(format!("bad format for add-host: {line:?}")))?;
     if address == "host-gateway" {
         return Err(Invalid::NotYet(
-            "host-gateway is not supported yet: it comes with networks; give an address".to_owned(),
+            "host-gateway is not supported yet; give an address".to_owned(),
         ));
     }
     let bare = address.trim_start_matches('[').trim_end_matches(']');

@@ -4,7 +4,7 @@ use super::request::{HostConfig, NO_SWAP};
 use super::spec::check_demand;
 use super::{Invalid, confinement, container, host_config, restart};
 use berth_model::command::ContainerUpdate;
-use berth_model::{ContainerVm, RestartPolicy};
+use berth_model::{ContainerVm, MilliCpus, RestartPolicy};
 use serde_json::Value;
 
 /// What is to be otherwise for `vm`, with what its owner should know; what the body leaves at its zero
@@ -25,10 +25,11 @@ pub fn read(checked: Value, vm: &ContainerVm) -> Result<(ContainerUpdate, Vec<St
             "Restart policy cannot be updated because AutoRemove is enabled for the container",
         ));
     }
-    check_cpu_form(&body, vm)?;
+    let made = container::read_request(vm).host_config.unwrap_or_default();
+    check_cpu_form(&body, &made)?;
     let cpus = body.cpuset_cpus.as_deref().filter(|cpus| !cpus.is_empty());
     let update = ContainerUpdate {
-        cpu: body.cpu()?,
+        cpu: cpu(&body, &made)?,
         memory,
         memory_reservation: body.memory_reservation()?,
         cpu_shares: body.cpu_shares()?,
@@ -48,20 +49,51 @@ pub fn read(checked: Value, vm: &ContainerVm) -> Result<(ContainerUpdate, Vec<St
     }
     check_demand(&demand, update.cpus.as_ref().unwrap_or(&vm.spec.confinement().cpus))?;
     let mut warnings: Vec<String> = swap.then(|| NO_SWAP.to_owned()).into_iter().collect();
-    warnings.extend(shares_warning(&body, update.cpu_shares, vm));
+    warnings.extend(body.shares_warning(host_config::cpu_shares(update.cpu_shares, None)));
     Ok((update, warnings))
 }
 
-/// Inspect goes on showing the number of create if the new one counts the same.
-fn shares_warning(body: &HostConfig, ours: Option<u16>, vm: &ContainerVm) -> Option<String> {
-    let made = container::read_request(vm).host_config.unwrap_or_default();
-    let asked = made.cpu_shares.and_then(|shares| u64::try_from(shares).ok());
-    body.shares_warning(host_config::cpu_shares(ours, asked))
+/// Inspect shows these as they were asked for, and further updates must fit them.
+const KEPT: [&str; 4] = ["CpuPeriod", "CpuQuota", "CpuShares", "NanoCpus"];
+
+/// The create request of `vm` with what an update asks for in its place.
+pub fn request(checked: &Value, vm: &ContainerVm) -> String {
+    let says = |name: &str| !checked[name].is_null() && checked[name] != 0;
+    let said: Vec<&str> = KEPT.into_iter().filter(|&name| says(name)).collect();
+    if said.is_empty() {
+        return vm.spec.docker_request.clone();
+    }
+    let before = container::checked_request(vm);
+    let mut host = before["HostConfig"].as_object().cloned().unwrap_or_default();
+    host.extend(said.into_iter().map(|name| (name.to_owned(), checked[name].clone())));
+    let mut request = before.as_object().cloned().unwrap_or_default();
+    request.insert("HostConfig".to_owned(), Value::Object(host));
+    Value::Object(request).to_string()
+}
+
+/// A new quota counts in the period of before, and a new period for the quota of before.
+fn cpu(body: &HostConfig, made: &HostConfig) -> Result<Option<MilliCpus>, Invalid> {
+    if body.cpu_quota.is_some_and(|quota| quota < 0) {
+        return Err(Invalid::bad(
+            "a container VM always has a limit of CPUs; say how many with --cpus or --cpu-quota",
+        ));
+    }
+    let new = |value: Option<i64>| value.filter(|value| *value != 0);
+    let (nano, quota, period) = (new(body.nano_cpus), new(body.cpu_quota), new(body.cpu_period));
+    if nano.or(quota).or(period).is_none() {
+        return Ok(None);
+    }
+    let wish = HostConfig {
+        nano_cpus: nano,
+        cpu_quota: quota.or(made.cpu_quota),
+        cpu_period: period.or(made.cpu_period),
+        ..HostConfig::default()
+    };
+    wish.cpu()
 }
 
 /// CPUs are counted, or a quota of a period: an update keeps to what the container was made with.
-fn check_cpu_form(body: &HostConfig, vm: &ContainerVm) -> Result<(), Invalid> {
-    let made = container::read_request(vm).host_config.unwrap_or_default();
+fn check_cpu_form(body: &HostConfig, made: &HostConfig) -> Result<(), Invalid> {
     let pairs = [
         (body.nano_cpus, "Nano CPUs", made.cpu_period, "CPU Period"),
         (body.nano_cpus, "Nano CPUs", made.cpu_quota, "CPU Quota"),
@@ -82,7 +114,7 @@ mod tests {
     use super::super::container::tests::{running, vm};
     use super::super::spec::Wanted;
     use super::*;
-    use berth_model::{Bytes, MilliCpus};
+    use berth_model::Bytes;
     use serde_json::json;
 
     fn check(body: Value) -> Result<ContainerUpdate, String> {
@@ -102,21 +134,33 @@ mod tests {
     }
 
     #[test]
-    fn shares_that_inspect_shows_as_others_are_warned_of() {
-        let warnings = |made: u64, shares: u64| {
-            let mut vm = vm(running(), Wanted::default());
-            std::sync::Arc::make_mut(&mut vm.spec).docker_request =
-                json!({"HostConfig": {"CpuShares": made}}).to_string();
+    fn shares_that_count_as_others_are_warned_of() {
+        let warnings = |shares: u64| {
+            let vm = vm(running(), Wanted::default());
             read(json!({"CpuShares": shares}), &vm).unwrap().1
         };
-        let warning = |asked: u64, counted: u64| {
-            [format!("CpuShares {asked} count as {counted}: they are kept in hundredths of 1024")]
+        let warning = "CpuShares 3 count as 10: they are kept in hundredths of 1024";
+        assert_eq!(warnings(3), [warning]);
+        for exact in [512, 1024, 0] {
+            assert_eq!(warnings(exact), [""; 0], "{exact}");
+        }
+    }
+
+    #[test]
+    fn what_inspect_shows_as_it_was_asked_for_is_what_was_asked_for_last() {
+        let check = |made: &str, body: Value| {
+            let mut vm = vm(running(), Wanted::default());
+            std::sync::Arc::make_mut(&mut vm.spec).docker_request = made.to_owned();
+            request(&body, &vm)
         };
-        assert_eq!(warnings(2, 3), warning(3, 2));
-        assert_eq!(warnings(1015, 1024), warning(1024, 1015));
-        assert_eq!(warnings(512, 3), warning(3, 10));
-        for (made, exact) in [(2, 512), (512, 512), (1000, 1000), (2, 0)] {
-            assert_eq!(warnings(made, exact), [""; 0], "{made} {exact}");
+        let made = r#"{"HostConfig":{"CpuShares":2,"Init":true},"Image":"a"}"#;
+        let shares = r#"{"HostConfig":{"CpuShares":3,"Init":true},"Image":"a"}"#;
+        assert_eq!(check(made, json!({"CpuShares": 3, "CpuQuota": 0, "Memory": 7})), shares);
+        assert_eq!(check(made, json!({"CpuShares": 0, "NanoCpus": null, "Memory": 7})), made);
+        // Made through `/v1`, or with what is no object and says nothing.
+        let quota = r#"{"HostConfig":{"CpuQuota":50000}}"#;
+        for made in ["", r#"{"HostConfig":[]}"#, r#"{"HostConfig":null}"#] {
+            assert_eq!(check(made, json!({"CpuQuota": 50_000})), quota, "{made}");
         }
     }
 
@@ -155,6 +199,20 @@ mod tests {
         assert_eq!(check(period, cpus.clone()), conflict("Nano CPUs", "CPU Period"));
         assert_eq!(check(cpus.clone(), cpus), Ok(()));
         assert_eq!(check(json!({}), quota), Ok(()));
+    }
+
+    #[test]
+    fn a_quota_and_its_period_change_one_at_a_time() {
+        let check = |body: Value| {
+            let mut vm = vm(running(), Wanted::default());
+            std::sync::Arc::make_mut(&mut vm.spec).docker_request =
+                json!({"HostConfig": {"CpuQuota": 25_000, "CpuPeriod": 50_000}}).to_string();
+            read(body, &vm).map(|(update, _)| update.cpu.map(|cpu| cpu.0))
+        };
+        assert_eq!(check(json!({"CpuQuota": 40_000})), Ok(Some(800)));
+        assert_eq!(check(json!({"CpuPeriod": 100_000})), Ok(Some(250)));
+        assert_eq!(check(json!({"CpuQuota": 0, "CpuPeriod": 0})), Ok(None));
+        assert!(check(json!({"CpuQuota": -1})).unwrap_err().to_string().contains("--cpus"));
     }
 
     #[test]

@@ -12,6 +12,9 @@ use std::collections::BTreeMap;
 pub const DRIVER: &str = "local";
 /// Label of volumes that nobody named, as with the engine.
 pub const ANONYMOUS: &str = "com.docker.volume.anonymous";
+/// Label that gives a volume its size, also one that is there: no other request of the stock client changes a
+/// volume. It is not kept, for the next resize would make it untrue.
+pub const CAPACITY_LABEL: &str = "berth.capacity";
 
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
@@ -29,7 +32,10 @@ pub struct VolumeWish {
     pub name: Option<String>,
     /// Label of the store, if it is given.
     store: Option<String>,
+    /// Of a new one.
     pub capacity: Option<Bytes>,
+    /// One that is there is to grow to `capacity`.
+    grows: bool,
     /// As they were given.
     pub options: BTreeMap<String, String>,
     pub labels: BTreeMap<String, String>,
@@ -50,8 +56,16 @@ impl VolumeRequest {
         check_driver(self.driver.as_deref())?;
         let options = self.driver_opts.unwrap_or_default();
         let (store, capacity) = read_options(&options)?;
-        let labels = self.labels.unwrap_or_default();
-        Ok(VolumeWish { name, store, capacity, options, labels })
+        let mut labels = self.labels.unwrap_or_default();
+        let labelled = labels.remove(CAPACITY_LABEL);
+        let labelled = labelled.map(|text| capacity::read(CAPACITY_LABEL, &text)).transpose()?;
+        if capacity.zip(labelled).is_some_and(|(one, other)| one != other) {
+            return Err(Invalid::bad(format!(
+                "the option Capacity and the label {CAPACITY_LABEL} name different sizes; give one of them"
+            )));
+        }
+        let (capacity, grows) = (labelled.or(capacity), labelled.is_some());
+        Ok(VolumeWish { name, store, capacity, grows, options, labels })
     }
 }
 
@@ -60,12 +74,18 @@ impl VolumeWish {
         self.store.as_deref().unwrap_or(DEFAULT_STORE)
     }
 
+    /// The size that the label asks of a volume that is there, if it has another.
+    pub fn resizes(&self, volume: &Volume) -> Option<Bytes> {
+        self.capacity.filter(|size| self.grows && *size != volume.size)
+    }
+
     /// Whether the options ask for another volume than this one. It may have grown since it was made with
     /// the same.
     pub fn contradicts(&self, volume: &Volume) -> bool {
         let made_with = read_options(&volume.options).ok().and_then(|(_, capacity)| capacity);
+        let is_other = |size| !self.grows && size != volume.size && Some(size) != made_with;
         self.store.as_ref().is_some_and(|store| *store != volume.store)
-            || self.capacity.is_some_and(|size| size != volume.size && Some(size) != made_with)
+            || self.capacity.is_some_and(is_other)
     }
 }
 
@@ -77,7 +97,7 @@ fn read_options(
     for (option, value) in options {
         match option.to_ascii_lowercase().as_str() {
             "volumestore" => store = Some(value.clone()),
-            "capacity" => size = Some(capacity::read(value)?),
+            "capacity" => size = Some(capacity::read("Capacity", value)?),
             _ => {
                 return Err(Invalid::bad(format!(
                     "unknown volume option \"{option}\"; there are VolumeStore (label of a store) and \

@@ -1,14 +1,14 @@
 //! `docker volume create`, and each volume that a container has made for it.
 //!
 //! Promises: a name that is there is taken as it is, also if somebody made it a moment ago; options that it
-//! does not have are a conflict.
+//! does not have are a conflict. Only the label `berth.capacity` changes one that is there: it grows.
 
 use super::{place, show};
 use crate::docker::answer::{self, Answer};
 use crate::docker::call::{Call, View};
 use crate::docker::error::DockerError;
 use crate::docker::fields;
-use crate::docker::translate::volume::{ANONYMOUS, VolumeRequest, VolumeWish};
+use crate::docker::translate::volume::{ANONYMOUS, CAPACITY_LABEL, VolumeRequest, VolumeWish};
 use berth_model::command::{CommandBody, NewVolume};
 use berth_model::volume::StorePlace;
 use berth_model::{
@@ -42,7 +42,7 @@ pub async fn create(mut call: Call) -> Result<Answer, DockerError> {
     let wish = VolumeRequest::read(checked)?.wish()?;
     let view = call.view().await?;
     let id = match find(&view, &wish)? {
-        Some(volume) => volume.id,
+        Some(volume) => take(&call, volume, &wish).await?,
         None => {
             let new = New::plan(&view, wish, false)?;
             let place = alone(&call, &view, &new)?;
@@ -54,6 +54,19 @@ pub async fn create(mut call: Call) -> Result<Answer, DockerError> {
         .volume(id)
         .ok_or_else(|| DockerError::conflict("the volume was removed while it was created"))?;
     Ok(answer::json(StatusCode::CREATED, &show::summary(&fleet, volume)))
+}
+
+/// One that is there, as large as the label says. Apply refuses what is smaller, or beyond a quota.
+pub async fn take(
+    call: &Call,
+    volume: &Volume,
+    wish: &VolumeWish,
+) -> Result<VolumeId, DockerError> {
+    let id = volume.id;
+    if let Some(size) = wish.resizes(volume) {
+        call.submit(volume.endpoint(), CommandBody::ResizeVolume { id, size }).await?;
+    }
+    Ok(id)
 }
 
 /// Where it goes that is for no container yet.
@@ -74,8 +87,8 @@ pub fn find<'a>(view: &'a View, wish: &VolumeWish) -> Result<Option<&'a Volume>,
         Some(volume) if wish.contradicts(volume) => {
             let wants_more = wish.capacity.is_some_and(|size| size > volume.size);
             let instead = match volume.datastore() {
-                Some(_) if wants_more => "make it larger with berth volume resize",
-                Some(_) | None => "choose another name",
+                Some(_) if wants_more => format!("make it larger with the label {CAPACITY_LABEL}"),
+                Some(_) | None => "choose another name".to_owned(),
             };
             Err(DockerError::conflict(format!(
                 "volume {} is there with other options; leave them out to use it, or {instead}",
@@ -136,8 +149,7 @@ impl New {
             Ok(_) => Ok(id),
             Err(taken @ SubmitError::Rejected(Rejection::NameTaken { .. })) => {
                 let view = call.view().await?;
-                let found = find(&view, &wish)?.map(|volume| volume.id);
-                found.ok_or_else(|| taken.into())
+                take(call, find(&view, &wish)?.ok_or(taken)?, &wish).await
             }
             Err(error) => Err(error.into()),
         }

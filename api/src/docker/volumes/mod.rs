@@ -39,6 +39,10 @@ use hyper::StatusCode;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
+use std::time::Duration;
+
+/// How long inspect waits for a host to tell what a volume takes.
+const USAGE_PATIENCE: Duration = Duration::from_secs(1);
 
 pub(super) async fn list(call: &Call) -> Result<Answer, DockerError> {
     let known = &["dangling", "driver", "label", "name"];
@@ -62,14 +66,24 @@ pub(super) async fn inspect(call: &Call) -> Result<Answer, DockerError> {
     let view = call.view().await?;
     let volume = view.fleet.volume_named(view.endpoint, &call.name);
     let volume = volume.ok_or_else(|| no_such_volume(&call.name))?;
-    let sizes = sizes(call, &view.fleet, std::iter::once(volume)).await;
     let mut shown = show::summary(&view.fleet, volume);
-    let mut status = show::status(&view.fleet, volume);
-    if let VolumePlace::Nfs { export, .. } = &volume.place {
-        status["server"] = json!(nfs_server(call, &view.fleet, export.server).await);
+    let is_untouched = volume.datastore().is_some()
+        && volume.state == berth_model::VolumeState::Planned
+        && volume.meta.modified == volume.meta.created
+        && view.fleet.volume_users(volume.id).next().is_none();
+    if !is_untouched {
+        shown["Status"] = json!({"berth": show::status(&view.fleet, volume)});
     }
-    shown["Status"] = json!({"berth": status});
-    shown["UsageData"] = show::usage(&view.fleet, volume, &sizes);
+    if let VolumePlace::Nfs { export, .. } = &volume.place {
+        let server = nfs_server(call, &view.fleet, export.server).await;
+        shown["Status"]["berth"]["server"] = json!(server);
+    }
+    let asked = sizes(call, &view.fleet, std::iter::once(volume));
+    let told = tokio::time::timeout(USAGE_PATIENCE, asked).await.unwrap_or_default();
+    // One that nobody used yet has no disk, and is shown as its create and the list show it.
+    if told.values().any(|size| *size > Bytes::ZERO) {
+        shown["UsageData"] = show::usage(&view.fleet, volume, &told);
+    }
     Ok(answer::json(StatusCode::OK, &shown))
 }
 

@@ -15,19 +15,24 @@ use crate::docker::call::{Call, View};
 use crate::docker::error::DockerError;
 use crate::docker::translate::mounts::{self, Wish};
 use crate::docker::translate::request::CreateRequest;
+use crate::docker::translate::volume::{VolumeWish, check_driver};
 use berth_model::container::NetworkMode;
 use berth_model::volume::{DEFAULT_STORE, Mount, StorePlace};
 use berth_model::{
     ContainerSpec, ContainerVm, Demand, FeatureLevel, Image, Volume, VolumeId, VolumeMount,
     VolumePlace,
 };
+use berth_scheduler::Fleet;
 use std::collections::{BTreeMap, BTreeSet};
 
+#[derive(Default)]
 pub struct Mounting {
     /// By path.
     mounts: BTreeMap<String, Mount>,
     /// Mounted, and still to be made.
     new: Vec<New>,
+    /// Mounted, there, and still to be made larger.
+    growing: Vec<(Volume, VolumeWish)>,
     /// Made for this container alone.
     own: Vec<VolumeId>,
 }
@@ -39,7 +44,7 @@ impl Mounting {
         image: &Image,
     ) -> Result<Mounting, DockerError> {
         let wishes = mounts::read(request)?;
-        let mut planned = Mounting { mounts: BTreeMap::new(), new: Vec::new(), own: Vec::new() };
+        let mut planned = Mounting::default();
         for (path, wish) in wishes.volumes {
             planned.mount(view, path, wish)?;
         }
@@ -49,12 +54,14 @@ impl Mounting {
         }
         let knows_volumes = view.fleet.feature_level() >= FeatureLevel::VOLUMES;
         let has_store = view.fleet.volume_store(view.endpoint, DEFAULT_STORE).is_some();
+        let driver = request.host_config.as_ref().and_then(|host| host.volume_driver.as_deref());
         let by_client = wishes.declared.into_iter().map(|path| (path, knows_volumes));
         let by_image = image.config.volumes.iter().map(|path| (mounts::clean(path), has_store));
         for (path, in_store) in by_client.chain(by_image) {
             if path == "/" || wishes.memory.contains(&path) || planned.mounts.contains_key(&path) {
                 continue;
             }
+            check_driver(driver)?;
             if in_store {
                 planned.mount(view, path, Wish::default())?;
             } else {
@@ -66,16 +73,21 @@ impl Mounting {
 
     fn mount(&mut self, view: &View, path: String, wish: Wish) -> Result<(), DockerError> {
         let Wish { volume, read_only, copy } = wish;
-        let found = create::find(view, &volume)?.map(|found| found.id);
+        let found = create::find(view, &volume)?;
+        if let Some(found) = found.filter(|found| volume.resizes(found).is_some()) {
+            self.growing.push((found.clone(), volume.clone()));
+        }
         // The same new one may be wanted at two paths.
         let same = self.new.iter().find(|new| Some(&new.name) == volume.name.as_ref());
-        if let Some(new) = same.filter(|new| new.wish.options != volume.options) {
+        let differs =
+            |wish: &VolumeWish| wish.options != volume.options || wish.capacity != volume.capacity;
+        if let Some(new) = same.filter(|new| differs(&new.wish)) {
             return Err(DockerError::bad(format!(
                 "volume {} is wanted at two paths with different options; give both the same",
                 new.name
             )));
         }
-        let id = match found.or_else(|| same.map(|new| new.id)) {
+        let id = match found.map(|found| found.id).or_else(|| same.map(|new| new.id)) {
             Some(id) => id,
             None => {
                 let new = New::plan(view, volume, true)?;
@@ -122,7 +134,8 @@ impl Mounting {
         self.mounts.values().map(Mount::text).collect()
     }
 
-    /// Makes the volumes that are not there yet, where a container of this spec can have them.
+    /// Makes the volumes that are not there yet, where a container of this spec can have them, and grows
+    /// those that are to.
     pub async fn make(
         &mut self,
         call: &Call,
@@ -130,6 +143,9 @@ impl Mounting {
         spec: &ContainerSpec,
     ) -> Result<(), DockerError> {
         let places = self.places(call, view, spec)?;
+        for (volume, wish) in &self.growing {
+            create::take(call, volume, wish).await?;
+        }
         for (new, place) in std::mem::take(&mut self.new).into_iter().zip(places) {
             let (planned, own) = (new.id, new.own);
             let made = new.make(call, view.endpoint, place).await?;
@@ -151,11 +167,12 @@ impl Mounting {
         let (scheduler, fleet) = (&call.docker.scheduler, &view.fleet);
         let mounted = spec.mounted();
         let there: Vec<&Volume> = mounted.keys().filter_map(|id| fleet.volume(*id)).collect();
-        self.check(&there, spec.network)?;
+        self.check(&there, reaches_out(fleet, &spec.network))?;
         let wanted = self.new.iter().map(|new| (new.name.as_str(), &new.store, new.size));
         let wanted: Vec<_> = wanted.collect();
-        let (demand, labels) = (&spec.demand, &spec.labels);
-        place::choose(scheduler, fleet, view.endpoint, demand, labels, &there, &wanted).map_err(
+        // A host that reaches the volumes has to reach its networks, too.
+        let (demand, labels) = (fleet.demand_with_networks(spec), &spec.labels);
+        place::choose(scheduler, fleet, view.endpoint, &demand, labels, &there, &wanted).map_err(
             |explanation| {
                 let lie = place::lie(fleet, spec);
                 DockerError::no_room("take the container", &explanation, &lie)
@@ -164,7 +181,7 @@ impl Mounting {
     }
 
     /// What no container VM can have.
-    fn check(&self, there: &[&Volume], network: NetworkMode) -> Result<(), DockerError> {
+    fn check(&self, there: &[&Volume], reaches_out: bool) -> Result<(), DockerError> {
         let found = there.iter().map(|volume| (&volume.name, volume.datastore().is_some()));
         let new = self.new.iter().map(|new| {
             let is_disk = !matches!(new.store.place, StorePlace::Nfs(_));
@@ -177,11 +194,11 @@ impl Mounting {
                 Demand::DISKS_MAX
             )));
         }
-        match (nfs.first(), network) {
-            (Some((name, _)), NetworkMode::None) => Err(DockerError::bad(format!(
+        match nfs.first() {
+            Some((name, _)) if !reaches_out => Err(DockerError::bad(format!(
                 "volume {name} is on NFS, which the container reaches over its network; give it one"
             ))),
-            (Some(_), NetworkMode::Egress) | (None, _) => Ok(()),
+            Some(_) | None => Ok(()),
         }
     }
 
@@ -201,5 +218,18 @@ impl Mounting {
         for id in &self.own {
             give_up(call, view, *id).await;
         }
+    }
+}
+
+/// Whether a container with these networks reaches more than others on them.
+fn reaches_out(fleet: &Fleet, network: &NetworkMode) -> bool {
+    match network {
+        NetworkMode::None => false,
+        NetworkMode::Egress => true,
+        // One that is not there yet is `bridge`.
+        NetworkMode::Attached(attached) => attached
+            .nics
+            .iter()
+            .any(|nic| fleet.network(nic.network).is_none_or(|network| !network.internal)),
     }
 }

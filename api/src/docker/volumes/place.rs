@@ -63,14 +63,14 @@ pub fn choose(
     Ok(places.collect())
 }
 
-/// What a container asks of a place with its volumes, as apply will have it.
+/// What a container asks of a place with its volumes and networks, as apply will have it.
 pub fn demand(fleet: &Fleet, spec: &ContainerSpec) -> Demand {
-    let mounted = spec.mounted();
+    let (mounted, demand) = (spec.mounted(), fleet.demand_with_networks(spec));
     if mounted.is_empty() {
-        return spec.demand.clone();
+        return demand;
     }
     let volumes = mounted.keys().filter_map(|id| fleet.volume(*id));
-    Demand { disks: volumes.filter_map(lying).collect(), ..on_hosts_that_know(&spec.demand) }
+    Demand { disks: volumes.filter_map(lying).collect(), ..on_hosts_that_know(&demand) }
 }
 
 /// Whether a host can mount all volumes of a container.

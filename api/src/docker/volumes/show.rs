@@ -7,6 +7,7 @@ use berth_scheduler::Fleet;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
+/// Alike in all answers: clients look in the list, and in inspect, for what a create told.
 pub fn summary(fleet: &Fleet, volume: &Volume) -> Value {
     // As the engine says nothing.
     let said = |pairs: &BTreeMap<String, String>| match pairs.is_empty() {
@@ -38,6 +39,8 @@ pub fn mountpoint(fleet: &Fleet, volume: &Volume) -> String {
 }
 
 /// What Docker has no member for. Without a host in `hosts`, nothing can start that mounts it.
+///
+/// For inspect alone, as a driver's is with the engine: some clients can read no list that has any.
 pub fn status(fleet: &Fleet, volume: &Volume) -> Value {
     let datastore = volume.datastore().and_then(|id| fleet.datastore(id));
     let hosts = datastore.iter().flat_map(|found| found.hosts.iter());

@@ -3,6 +3,7 @@
 mod life;
 
 use super::call::Call;
+use super::container_networks::make_default;
 use super::errors::{Kind, Problem};
 use super::operation::{Answer, Body, Content, Link, Operation, Verb, handler, schema_of};
 use super::page::{Page, revision};
@@ -31,7 +32,7 @@ use std::sync::Arc;
 const GRACE_SECONDS: u32 = 10;
 const PATTERN: &str = "^([A-Za-z0-9][A-Za-z0-9_.-]*/)?[A-Za-z0-9][A-Za-z0-9_.-]*$";
 
-const fn container(example: &'static str) -> Parameter {
+pub const fn container(example: &'static str) -> Parameter {
     Parameter::path(
         "container",
         PATTERN,
@@ -257,7 +258,9 @@ async fn get(call: Call) -> Result<HttpResponse, Problem> {
     let reading = reading(&call).await?;
     let fleet = &reading.fleet;
     let vm = lookup::container_vm(&call.caller, fleet, call.path("container"))?;
-    let etag = revision(fleet, vm.meta.modified);
+    // What it shows of a migration or an incident changes while it does not.
+    let is_on_its_way = fleet.migration_of(vm.id).is_some() || fleet.is_recovering(vm.id);
+    let etag = revision(fleet, if is_on_its_way { fleet.index() } else { vm.meta.modified });
     Ok(shown(&call, &reading, &etag.0, &show::container_vm(fleet, vm)))
 }
 
@@ -280,6 +283,9 @@ async fn create(call: Call) -> Result<HttpResponse, Problem> {
     let bringing =
         Bringing { scheduler: &api.scheduler, streams: &streams, principal: &wish.principal };
     bringing.before_create(&reading.fleet, &image, &ask).await;
+    if new.spec.network.attachments().is_some() {
+        make_default(api, &wish, owner).await?;
+    }
     let id = new.id;
     let create = CommandBody::CreateContainer(Box::new(new));
     let index = wish.submit(api, owner, "create", create).await?.revision.index;

@@ -92,6 +92,16 @@ fn shown(fleet: &Fleet, event: &Event) -> EventView {
         What::HostSilent => ("silent", None),
         What::MaintenanceBegan => ("maintenance-began", None),
         What::MaintenanceEnded => ("maintenance-ended", None),
+        What::HostFound(finding) => ("host-found", Some(finding.name().to_owned())),
+        What::HostFenced => ("host-fenced", None),
+        What::Lost => ("lost", None),
+        What::DeltaReplaced => ("delta-replaced", None),
+        What::BrakeEngaged => ("brake-engaged", None),
+        What::BrakeReleased => ("brake-released", None),
+        What::MigrationBegan => ("migration-began", None),
+        What::Migrated => ("migrated", None),
+        What::MigrationFailed => ("migration-failed", None),
+        What::DrainBegan => ("drain-began", None),
     };
     EventView {
         revision: revision(fleet, event.index),

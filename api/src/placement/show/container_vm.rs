@@ -1,10 +1,13 @@
 //! Container VMs.
 
+use super::incident::last_loss;
 use super::place::{demand, numa_nodes};
-use super::{datastore_name, explanation, host_name, meta};
+use super::{datastore_name, explanation, host_name, meta, migration};
+use crate::docker::translate::ports::own_place;
+use berth_model::availability::Care;
 use berth_model::container::StopOrder;
 use berth_model::view::{ContainerVmView, StateView};
-use berth_model::{ContainerVm, VmState};
+use berth_model::{Attachments, ContainerVm, PublishedPort, VmState};
 use berth_scheduler::Fleet;
 
 pub fn container_vm(fleet: &Fleet, vm: &ContainerVm) -> ContainerVmView {
@@ -14,6 +17,11 @@ pub fn container_vm(fleet: &Fleet, vm: &ContainerVm) -> ContainerVmView {
     for (name, value) in &vm.spec.labels {
         shown.labels.entry(name.clone()).or_insert_with(|| value.clone());
     }
+    let attachments = vm.spec.network.attachments();
+    let nics = attachments.into_iter().flat_map(|has| &has.nics);
+    // A server on a container network may have given none yet.
+    let addresses = nics.map(|nic| nic.address).filter(|address| !address.is_unspecified());
+    let care = Care::of(&vm.spec);
     ContainerVmView {
         id: vm.id.to_string(),
         name: vm.name.clone(),
@@ -29,8 +37,28 @@ pub fn container_vm(fleet: &Fleet, vm: &ContainerVm) -> ContainerVmView {
         numa_nodes: numa_nodes(vm.numa),
         reservation: vm.reservation.map(|id| id.to_string()),
         displaced: vm.displaced,
+        addresses: addresses.map(|address| address.to_string()).collect(),
+        ports: attachments
+            .filter(|_| vm.state.holds_volumes())
+            .map_or(Vec::new(), |has| ports(fleet, has)),
+        promise: (care.fails_over && !vm.spec.auto_remove).then_some(care.promise),
+        last_loss: last_loss(fleet, vm.id),
+        migration: fleet.migration_of(vm.id).map(|open| migration(fleet, open)),
         demand: demand(fleet, &vm.spec.demand),
     }
+}
+
+/// Where each is published: at hosts, or at its own address on a container network.
+fn ports(fleet: &Fleet, has: &Attachments) -> Vec<String> {
+    if has.ports.is_empty() {
+        return Vec::new();
+    }
+    let own = own_place(has, |id| fleet.network(id)).map(|(_, address)| address);
+    let place = |port: &PublishedPort| {
+        let address = own.unwrap_or(port.address);
+        PublishedPort { address, ..port.clone() }.to_string()
+    };
+    has.ports.iter().map(place).collect()
 }
 
 fn state(fleet: &Fleet, state: &VmState) -> StateView {

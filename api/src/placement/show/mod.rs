@@ -1,6 +1,8 @@
 //! The fleet's objects as JSON resources.
 
 mod container_vm;
+mod incident;
+mod migration;
 mod owner;
 mod place;
 mod rule;
@@ -9,10 +11,12 @@ mod token;
 mod volume;
 
 pub use container_vm::{container_vm, state_name};
+pub use incident::{availability, incident};
+pub use migration::{advice, host_drain, migration};
 pub use owner::{cluster, cluster_policy, endpoint, image};
 pub use place::{decision, demand, place, reservation, victim};
 pub use rule::{rule, rule_spec, selector, terms};
-pub use supply::{datastore, host, networks};
+pub use supply::{condition, datastore, host, networks};
 pub use token::token;
 pub use volume::{volume, volume_schedule, volume_store};
 

@@ -1,7 +1,6 @@
 //! Clusters with their policies, endpoints, images.
 
 use super::{datastore_name, host_name, meta, resources};
-use berth_model::cluster::ClusterPolicy;
 use berth_model::view::{
     AdmissionView, ClusterPolicyView, ClusterView, EndpointView, ImageView, PolicyView, QuotaView,
     UsageView,
@@ -23,7 +22,7 @@ pub fn cluster(fleet: &Fleet, cluster: &Cluster) -> ClusterView {
         id: cluster.id.to_string(),
         name: cluster.name.clone(),
         meta: meta(fleet, &cluster.meta),
-        policy: policy(fleet, &cluster.policy),
+        policy: policy(fleet, cluster),
         hosts,
         placed,
         capacity: resources(capacity),
@@ -36,12 +35,12 @@ pub fn cluster_policy(fleet: &Fleet, cluster: &Cluster) -> ClusterPolicyView {
         id: cluster.id.to_string(),
         cluster: cluster.name.clone(),
         meta: meta(fleet, &cluster.meta),
-        policy: policy(fleet, &cluster.policy),
+        policy: policy(fleet, cluster),
     }
 }
 
-fn policy(fleet: &Fleet, policy: &ClusterPolicy) -> PolicyView {
-    let admission = match &policy.admission {
+fn policy(fleet: &Fleet, cluster: &Cluster) -> PolicyView {
+    let admission = match &cluster.policy.admission {
         Admission::Off => AdmissionView::Off,
         Admission::HostFailures { count } => AdmissionView::HostFailures { count: *count },
         Admission::Percentage { cpu, memory } => {
@@ -54,7 +53,7 @@ fn policy(fleet: &Fleet, policy: &ClusterPolicy) -> PolicyView {
             AdmissionView::Slots { cpu_millis: cpu.0, memory_bytes: memory.0, failures: *failures }
         }
     };
-    PolicyView::of(policy, admission)
+    PolicyView::of(cluster, admission)
 }
 
 pub fn endpoint(fleet: &Fleet, endpoint: &Endpoint) -> EndpointView {

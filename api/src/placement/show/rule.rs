@@ -53,7 +53,7 @@ fn subjects(fleet: &Fleet, rule: &Rule) -> u64 {
     };
     let placed = fleet.containers().filter(|vm| vm.state.charged().is_some());
     let vms = placed.filter(|vm| spoken_of(vm.endpoint(), vm.labels())).count();
-    let held = fleet.reservations();
+    let held = fleet.reservations_of(EndpointId::SYSTEM);
     let held = held.filter(|held| spoken_of(held.meta.endpoint, &held.wish.labels)).count();
     (vms + held) as u64
 }

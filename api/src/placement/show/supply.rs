@@ -1,8 +1,10 @@
 //! What hosts give: hosts, datastores, networks.
 
+use super::incident::evidence;
 use super::{cell_name, cluster_name, host_name, meta, resources};
+use berth_model::availability::{FENCES_LABEL, Finding};
 use berth_model::view::{DatastoreView, DomainView, HostView, NetworkView, NumaNodeView};
-use berth_model::{Datastore, Host, HostState};
+use berth_model::{Datastore, Host, HostState, Timestamp};
 use berth_scheduler::Fleet;
 use berth_scheduler::fleet::DatastoreTroubles;
 use std::collections::BTreeMap;
@@ -12,6 +14,8 @@ pub fn host(fleet: &Fleet, host: &Host) -> HostView {
         HostState::Connected { since } => ("connected", since),
         HostState::Silent { since } => ("silent", since),
     };
+    let (condition, condition_since) = condition(fleet, host);
+    let incident = fleet.incident_of(host.id).or(fleet.cut_of(host.id));
     let load = fleet.load_of_host(host);
     let facts = &host.facts;
     let mut shown = meta(fleet, &host.meta);
@@ -29,6 +33,11 @@ pub fn host(fleet: &Fleet, host: &Host) -> HostView {
         cluster: cluster_name(fleet, host.cluster),
         state: state.to_owned(),
         state_since_ms: since.0,
+        condition: condition.to_owned(),
+        condition_since_ms: condition_since.map(|since| since.0),
+        evidence: incident.map(|incident| evidence(fleet, incident)).unwrap_or_default(),
+        incident: incident.map(|incident| incident.number),
+        fences: facts.labels.get(FENCES_LABEL).cloned(),
         maintenance: host.maintenance,
         capacity: resources(facts.capacity),
         charged: resources(load.charged),
@@ -54,12 +63,26 @@ pub fn host(fleet: &Fleet, host: &Host) -> HostView {
     }
 }
 
+/// One word for how it stands, and since when.
+pub fn condition(fleet: &Fleet, host: &Host) -> (&'static str, Option<Timestamp>) {
+    match (&host.state, fleet.incident_of(host.id).or(fleet.cut_of(host.id))) {
+        (HostState::Connected { .. }, _) if host.maintenance => {
+            ("maintenance", fleet.drain_of(host.id).map(|drain| drain.since))
+        }
+        (_, Some(found)) => (found.finding.name(), Some(found.found_at)),
+        (HostState::Connected { since }, None) => ("connected", Some(*since)),
+        // It fell silent before every replica knew incidents.
+        (HostState::Silent { since }, None) => (Finding::Suspect.name(), Some(*since)),
+    }
+}
+
 /// `troubles` are the fleet's, which one look at every host finds for all datastores.
 pub fn datastore(
     fleet: &Fleet,
     datastore: &Datastore,
     troubles: &DatastoreTroubles<'_>,
 ) -> DatastoreView {
+    let locks = fleet.locks_of(datastore);
     DatastoreView {
         id: datastore.id.to_string(),
         name: datastore.name.clone(),
@@ -70,6 +93,9 @@ pub fn datastore(
         charged_bytes: datastore.charged.0,
         hosts: datastore.hosts.iter().map(|id| host_name(fleet, *id)).collect(),
         maintenance: datastore.maintenance,
+        locks: locks.name().map(str::to_owned),
+        lock_retention_seconds: locks.retention_seconds,
+        recovery_seconds: fleet.recovery_on(datastore, locks),
         alarm: fleet.datastore_alarm(datastore, troubles),
     }
 }

@@ -14,6 +14,7 @@ use super::parameter::{CHANGE, LIST, Parameter, READ, WRITE, fields, named};
 use super::wish::{Wish, condition, done, newest, reading, shown};
 use super::{lookup, show};
 use crate::access::Need;
+use crate::docker::translate::volume::CAPACITY_LABEL;
 use actix_web::HttpResponse;
 use actix_web::http::StatusCode;
 use berth_model::command::CommandBody;
@@ -182,6 +183,13 @@ async fn patch(call: Call) -> Result<HttpResponse, Problem> {
     let (step, change) = match (size_bytes, labels) {
         (Some(size), None) => {
             ("resize volume", CommandBody::ResizeVolume { id, size: Bytes(size) })
+        }
+        (None, Some(labels)) if labels.contains_key(CAPACITY_LABEL) => {
+            let detail = format!(
+                "the label {CAPACITY_LABEL} is for docker volume create, and is not kept; say size_bytes, as \
+                 berth volume resize does"
+            );
+            return Err(Problem::new(Kind::Contradiction, detail));
         }
         (None, Some(labels)) => ("label volume", CommandBody::LabelVolume { id, labels }),
         // Its schema lets neither through: one could be done, and the other refused.

@@ -2,9 +2,10 @@
 
 use super::super::{selector, units};
 use berth_client::view::{
-    AdmissionView, BackupView, ClusterPolicyView, ClusterView, ContainerVmView, DatastoreView,
-    EndpointView, HostView, ImageView, JobStateView, NetworkView, QuotaView, ReservationView,
-    RuleKindView, RuleView, StateView, VolumeScheduleView, VolumeStoreView, VolumeView,
+    AdmissionView, BackupView, ClusterPolicyView, ClusterView, ContainerNetworkView,
+    ContainerVmView, DatastoreView, EndpointView, HostView, ImageView, JobStateView, NetworkView,
+    PortHosts, QuotaView, ReservationView, RuleKindView, RuleView, StateView, VolumeScheduleView,
+    VolumeStoreView, VolumeView,
 };
 
 /// How objects of one kind are shown.
@@ -41,6 +42,7 @@ pub const POLICIES: Columns<ClusterPolicyView> = Columns {
         "reserves (permille)",
         "admission",
         "preemption",
+        "ports at",
     ],
     row: |one| {
         let policy = &one.policy;
@@ -59,6 +61,11 @@ pub const POLICIES: Columns<ClusterPolicyView> = Columns {
             ),
             admission(&policy.admission),
             if policy.preemption { "yes" } else { "no" }.to_owned(),
+            match policy.published_ports {
+                PortHosts::EveryHost => "every host",
+                PortHosts::WhereItRuns => "its host",
+            }
+            .to_owned(),
         ]
     },
     name: |one| &one.cluster,
@@ -87,6 +94,7 @@ pub const HOSTS: Columns<HostView> = Columns {
         "cluster",
         "domain",
         "state",
+        "fences",
         "accelerator",
         "placed",
         "cpu charged",
@@ -95,16 +103,21 @@ pub const HOSTS: Columns<HostView> = Columns {
     ],
     row: |host| {
         let [cpu, memory] = units::of(&host.charged, &host.capacity);
-        let state = match host.maintenance {
-            true => format!("{}, maintenance", host.state),
-            false => host.state.clone(),
-        };
+        let mut state = host.state.clone();
+        if let Some(incident) = host.incident {
+            let since = host.condition_since_ms.map(units::time).unwrap_or_default();
+            state = format!("{state}: {} since {since} (incident {incident})", host.condition);
+        }
+        if host.maintenance {
+            state.push_str(", maintenance");
+        }
         let domain: Vec<&str> = host.domain.iter().map(|level| level.name.as_str()).collect();
         vec![
             host.name.clone(),
             host.cluster.clone(),
             domain.join("/"),
             state,
+            host.fences.clone().unwrap_or_default(),
             units::accelerator(host.accelerator).to_owned(),
             host.placed.to_string(),
             cpu,
@@ -116,7 +129,18 @@ pub const HOSTS: Columns<HostView> = Columns {
 };
 
 pub const DATASTORES: Columns<DatastoreView> = Columns {
-    header: &["name", "class", "free", "capacity", "charged", "hosts", "maintenance", "alarm"],
+    header: &[
+        "name",
+        "class",
+        "free",
+        "capacity",
+        "charged",
+        "hosts",
+        "locks",
+        "recovery",
+        "maintenance",
+        "alarm",
+    ],
     row: |store| {
         vec![
             store.name.clone(),
@@ -125,6 +149,8 @@ pub const DATASTORES: Columns<DatastoreView> = Columns {
             units::bytes(store.capacity_bytes),
             units::bytes(store.charged_bytes),
             store.hosts.join(","),
+            store.locks.clone().unwrap_or_default(),
+            store.recovery_seconds.map(|seconds| format!("{seconds} s")).unwrap_or_default(),
             if store.maintenance { "yes" } else { "no" }.to_owned(),
             store.alarm.clone().unwrap_or_default(),
         ]
@@ -135,6 +161,34 @@ pub const DATASTORES: Columns<DatastoreView> = Columns {
 pub const NETWORKS: Columns<NetworkView> = Columns {
     header: &["name", "hosts"],
     row: |network| vec![network.name.clone(), network.hosts.join(",")],
+    name: |network| &network.name,
+};
+
+pub const CONTAINER_NETWORKS: Columns<ContainerNetworkView> = Columns {
+    header: &[
+        "name",
+        "uplink",
+        "subnet",
+        "gateway",
+        "addresses",
+        "dns",
+        "trust",
+        "hosts",
+        "containers",
+    ],
+    row: |network| {
+        vec![
+            network.name.clone(),
+            network.uplink.clone(),
+            network.subnet.clone(),
+            network.gateway.clone(),
+            network.range.clone().unwrap_or_else(|| "dhcp".to_owned()),
+            network.dns.join(","),
+            network.trust.name().to_owned(),
+            network.hosts.join(","),
+            network.container_vms.to_string(),
+        ]
+    },
     name: |network| &network.name,
 };
 
@@ -175,7 +229,19 @@ pub const IMAGES: Columns<ImageView> = Columns {
 };
 
 pub const CONTAINER_VMS: Columns<ContainerVmView> = Columns {
-    header: &["id", "name", "endpoint", "image", "state", "host", "datastore", "cpu", "memory"],
+    header: &[
+        "id",
+        "name",
+        "endpoint",
+        "image",
+        "state",
+        "host",
+        "datastore",
+        "cpu",
+        "memory",
+        "addresses",
+        "ports",
+    ],
     row: |container| {
         vec![
             short(&container.id),
@@ -187,6 +253,8 @@ pub const CONTAINER_VMS: Columns<ContainerVmView> = Columns {
             container.datastore.clone().unwrap_or_default(),
             units::cpus(container.demand.cpu_millis),
             units::bytes(container.demand.memory_bytes),
+            container.addresses.join(","),
+            container.ports.join(","),
         ]
     },
     name: |container| &container.name,
@@ -350,6 +418,9 @@ fn kind(rule: &RuleKindView) -> String {
 fn state(container: &ContainerVmView) -> String {
     if container.displaced {
         return "displaced".to_owned();
+    }
+    if let Some(migration) = &container.migration {
+        return format!("moving to {}", migration.to);
     }
     let state = &container.state;
     match state {

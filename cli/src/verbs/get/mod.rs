@@ -4,14 +4,15 @@ mod columns;
 mod watch;
 
 pub use columns::{
-    BACKUPS, CLUSTERS, CONTAINER_VMS, Columns, DATASTORES, ENDPOINTS, HOSTS, IMAGES, NETWORKS,
-    PLACEMENTS, POLICIES, RULES, VOLUME_SCHEDULES, VOLUME_STORES, VOLUMES,
+    BACKUPS, CLUSTERS, CONTAINER_NETWORKS, CONTAINER_VMS, Columns, DATASTORES, ENDPOINTS, HOSTS,
+    IMAGES, NETWORKS, PLACEMENTS, POLICIES, RULES, VOLUME_SCHEDULES, VOLUME_STORES, VOLUMES,
 };
 
 use super::connection::Connection;
+use super::mobility::MIGRATIONS;
 use super::output::{self, Format};
 use super::pages;
-use anyhow::{Result, bail};
+use anyhow::{Context, Result, bail};
 use berth_client::view::{CellView, ListView};
 use berth_client::{Client, ClientError, ListQuery};
 use serde::Serialize;
@@ -26,7 +27,7 @@ pub struct Arguments {
     /// Only those with this label (`name` or `name=value`); may be given several times.
     #[arg(long = "label", short = 'l', value_name = "LABEL")]
     labels: Vec<String>,
-    /// Only what belongs to this endpoint (container VMs, placements, rules, volumes and images).
+    /// Only what belongs to this endpoint (container VMs, migrations, placements, rules, volumes and images).
     #[arg(long)]
     endpoint: Option<String>,
     /// Take the answer of any replica as it is, even while the cell has no leader.
@@ -58,6 +59,8 @@ pub enum Kind {
     Images,
     #[value(aliases = ["container-vm", "containers", "container", "vms", "vm"])]
     ContainerVms,
+    #[value(alias = "migration")]
+    Migrations,
     #[value(alias = "placement")]
     Placements,
     #[value(alias = "rule")]
@@ -79,7 +82,7 @@ impl Kind {
             Kind::Datastores => &["datastore", "host", "container-vm", "placement"],
             Kind::Endpoints => &["endpoint", "image", "container-vm", "placement"],
             Kind::Images => &["image", "datastore"],
-            Kind::ContainerVms => &["container-vm"],
+            Kind::ContainerVms | Kind::Migrations => &["container-vm"],
             Kind::Placements => &["placement"],
             Kind::Rules => &["rule", "host", "datastore", "container-vm", "placement"],
         }
@@ -162,6 +165,13 @@ impl Shown<'_> {
                 None => {
                     self.list(&CONTAINER_VMS, query, async |q| client.container_vms(&q).await).await
                 }
+            },
+            Kind::Migrations => match object {
+                Some(number) => {
+                    let number = number.parse().context("a migration is named by its number")?;
+                    one(&MIGRATIONS, &client.migration(number).await?, self.format)
+                }
+                None => self.list(&MIGRATIONS, query, async |q| client.migrations(&q).await).await,
             },
             Kind::Placements => match object {
                 Some(name) => one(&PLACEMENTS, &client.placement(name).await?, self.format),

@@ -39,10 +39,15 @@ impl Properties {
         });
         let attributes = attributes.collect();
         let header = entry.header();
-        let id = |number: u64| u32::try_from(number).map_err(Error::other);
+        // Programs that write archives leave a field empty for 0.
+        let id = |field: &[u8], number: Result<u64>| {
+            let is_empty = field.iter().all(|byte| matches!(byte, 0 | b' '));
+            if is_empty { Ok(0) } else { u32::try_from(number?).map_err(Error::other) }
+        };
+        let fields = header.as_old();
         let owner = match rules.owner {
             Some(owner) => owner,
-            None => (id(header.uid()?)?, id(header.gid()?)?),
+            None => (id(&fields.uid, header.uid())?, id(&fields.gid, header.gid())?),
         };
         let mode = header.mode().ok().filter(|_| !header.entry_type().is_symlink());
         let modified = header.mtime().ok().and_then(|seconds| i64::try_from(seconds).ok());
@@ -114,4 +119,23 @@ pub fn make_node(target: &Path, node: FileType, header: &Header) -> Result<()> {
     };
     let mode = Mode::RUSR | Mode::WUSR;
     rustix::fs::mknodat(CWD, target, node, mode, device).map_err(Error::from)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_owner_that_is_left_empty_is_root() {
+        let mut header = Header::new_gnu();
+        header.set_path("file").unwrap();
+        header.set_size(0);
+        header.set_cksum();
+        let mut archive = tar::Archive::new(&header.as_bytes()[..]);
+        let mut entry = archive.entries().unwrap().next().unwrap().unwrap();
+        assert_eq!(
+            Properties::of(&mut entry, &Rules { keep_kinds: false, owner: None }).unwrap().owner,
+            (0, 0)
+        );
+    }
 }

@@ -140,6 +140,13 @@ pub async fn all_shown(monitor: &Monitor) -> Result<Vec<String>, MonitorError> {
     Ok(names.filter_map(|name| name.strip_suffix(".shown")).map(str::to_owned).collect())
 }
 
+/// Those whose names begin so.
+pub async fn all_named(monitor: &Monitor, start: &str) -> Result<Vec<String>, MonitorError> {
+    let nodes = named_nodes(monitor).await?;
+    let names = list(Some(&nodes)).iter().filter_map(|node| text(node, "node-name"));
+    Ok(names.filter(|name| name.starts_with(start)).map(str::to_owned).collect())
+}
+
 /// Ends the export, the job and the node of this name, each as soon as nothing stands on it any more.
 pub async fn end(monitor: &Monitor, name: &str) -> Result<(), MonitorError> {
     let mut rounds = 0;
@@ -204,7 +211,8 @@ impl Mirror {
         Ok(Mirror::read(&monitor.execute("query-jobs", Value::Null).await?, name))
     }
 
-    fn read(said: &Value, name: &str) -> Option<Mirror> {
+    /// In an answer to `query-jobs`.
+    pub fn read(said: &Value, name: &str) -> Option<Mirror> {
         let job = said.as_array()?.iter().find(|job| text(job, "id") == Some(name))?;
         let number = |name: &str| Bytes(job.get(name).and_then(Value::as_u64).unwrap_or_default());
         let state = match text(job, "status") {

@@ -4,19 +4,22 @@
 //! <run>/jail/              its root directory, the same for all, written by the node alone
 //!     dev/null             QEMU finds out with it which kind of file lock there is
 //!     etc/resolv.conf      the user-mode network forwards names to whom it says
+//!     nics/                sockets between machines and the host's switch, see [`super::cable`]
 //! ```
 //! Before its guest runs, QEMU takes this for its root, becomes a user whom nobody else is, and gives up every
 //! right and most system calls, starting programs among them. Files that it needs later are handed to it
 //! open. So a guest that breaks out into its hypervisor finds its own disks and log, no process that it could
 //! signal, and no file that it could open. Mounts, names and queues of the host are not even in its sight, nor is
-//! the network where its guest has none. Process numbers are the host's: it can find out which there are, and
-//! that is all.
+//! the network where its guest has none, or is on networks of the switch alone. Process numbers are the host's: it
+//! can find out which there are, and that is all.
 //!
 //! Only root can change root directory and user: a node that is not root runs hypervisors as itself, with no
 //! more than the forbidden system calls between them and its files, and says so. Namespaces take a right that
 //! root may lack, as in a container, which is said as well.
 
-use super::command_line::{UserNetwork, doubled_commas};
+use super::cable::Cables;
+use super::command_line::{Uplink, UserNetwork, doubled_commas};
+use crate::switch;
 use rustix::fs::{CWD, FileType, Mode, makedev, mknodat};
 use rustix::mount::{MountPropagationFlags, mount_change};
 use rustix::thread::{UnshareFlags, unshare_unsafe};
@@ -40,6 +43,7 @@ pub struct Jail {
     /// Whether there are namespaces for it.
     parts: bool,
     words: Words,
+    pub cables: Cables,
 }
 
 /// How QEMU is told of a root directory and a user, which changed twice.
@@ -66,23 +70,36 @@ impl Words {
 }
 
 impl Jail {
-    /// Beside the run directories of container VMs, for the QEMU of this version.
-    pub fn build(run_directory: &Path, version: &str) -> Jail {
+    /// Beside the run directories of container VMs, for the QEMU of this version. `taps`: see
+    /// [`Cables::taps`].
+    pub fn build(run_directory: &Path, version: &str, taps: bool) -> Jail {
         let root = build(run_directory).inspect_err(|error| {
             tracing::warn!(
                 %error,
                 "hypervisors run with the node's own rights; run the node as root to confine them"
             );
         });
-        Jail { parts: root.is_ok() && can_part(), root: root.ok(), words: Words::of(version) }
+        let directory = switch::cables(run_directory);
+        // Nobody reads there which machines there are: who knows no other's word cannot write to its cable.
+        let made = fs::create_dir_all(&directory).and_then(|()| readable(&directory, 0o711));
+        if let Err(error) = made {
+            let directory = directory.display();
+            tracing::warn!(%directory, %error, "container VMs cannot be attached to networks");
+        }
+        Jail {
+            parts: root.is_ok() && can_part(),
+            words: Words::of(version),
+            cables: Cables { directory, jailed: root.is_ok(), taps },
+            root: root.ok(),
+        }
     }
 
-    /// Namespaces that a hypervisor is to have of its own; that of the network only if no packet of its guest
-    /// leaves it.
-    pub fn apart(&self, user_network: UserNetwork, has_network: bool) -> Option<UnshareFlags> {
-        let closed = match user_network {
-            UserNetwork::Open => !has_network,
-            UserNetwork::Restricted => true,
+    /// Namespaces that a hypervisor is to have of its own; that of the network only if it sends no packet of its
+    /// guest itself.
+    pub fn apart(&self, user_network: UserNetwork, uplink: Uplink) -> Option<UnshareFlags> {
+        let closed = match (uplink, user_network) {
+            (Uplink::User, UserNetwork::Open) => false,
+            (Uplink::User, UserNetwork::Restricted) | (Uplink::None | Uplink::Switch, _) => true,
         };
         self.parts.then(|| if closed { APART.union(UnshareFlags::NEWNET) } else { APART })
     }
@@ -202,6 +219,10 @@ fn has_users(map: &str) -> bool {
 mod tests {
     use super::*;
 
+    fn jail(root: Option<&str>, words: Words) -> Jail {
+        Jail { root: root.map(PathBuf::from), parts: true, words, cables: Cables::default() }
+    }
+
     #[test]
     fn users_must_exist_to_be_run_as() {
         assert!(has_users("         0          0 4294967295\n"));
@@ -211,7 +232,7 @@ mod tests {
 
     #[test]
     fn each_hypervisor_is_another_user() {
-        let jail = Jail { root: Some("/run/jail".into()), parts: true, words: Words::Old };
+        let jail = jail(Some("/run/jail"), Words::Old);
         let words = || {
             let mut words = Vec::new();
             jail.enter(&mut words);
@@ -223,25 +244,25 @@ mod tests {
 
     #[test]
     fn only_a_network_that_leads_somewhere_is_shared() {
-        let jail = Jail { root: Some("/run/jail".into()), parts: true, words: Words::Old };
-        let is_apart = |user_network, has_network| {
-            let namespaces = jail.apart(user_network, has_network).unwrap();
+        let jail = jail(Some("/run/jail"), Words::Old);
+        let is_apart = |user_network, uplink| {
+            let namespaces = jail.apart(user_network, uplink).unwrap();
             assert!(namespaces.contains(APART));
             namespaces.contains(UnshareFlags::NEWNET)
         };
-        assert!(!is_apart(UserNetwork::Open, true));
-        assert!(is_apart(UserNetwork::Open, false));
-        assert!(is_apart(UserNetwork::Restricted, true));
+        assert!(!is_apart(UserNetwork::Open, Uplink::User));
+        assert!(is_apart(UserNetwork::Open, Uplink::None));
+        assert!(is_apart(UserNetwork::Open, Uplink::Switch));
+        assert!(is_apart(UserNetwork::Restricted, Uplink::User));
         let shared = Jail { parts: false, ..jail.clone() };
-        assert_eq!(shared.apart(UserNetwork::Open, false), None);
+        assert_eq!(shared.apart(UserNetwork::Open, Uplink::None), None);
     }
 
     #[test]
     fn each_release_of_qemu_is_told_in_its_own_words() {
         let check = |version| {
             let mut words = Vec::new();
-            let jail = Jail { root: Some("/a,b".into()), parts: true, words: Words::of(version) };
-            jail.enter(&mut words);
+            jail(Some("/a,b"), Words::of(version)).enter(&mut words);
             let text = words[2..].join(" ".as_ref()).into_string().unwrap();
             text.split(|letter: char| letter.is_ascii_digit()).next().unwrap().to_owned()
         };
@@ -254,7 +275,7 @@ mod tests {
     #[test]
     fn without_a_root_of_its_own_it_still_cannot_start_programs() {
         let mut words = Vec::new();
-        Jail { root: None, parts: false, words: Words::Old }.enter(&mut words);
+        jail(None, Words::Old).enter(&mut words);
         let sandbox = words[1].to_str().unwrap();
         assert!(sandbox.contains("spawn=deny") && sandbox.contains("elevateprivileges=deny"));
     }

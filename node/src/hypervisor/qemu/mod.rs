@@ -7,6 +7,7 @@
 //! | `clones` | machines that start from a template instead of booting |
 //! | `confinement` | NUMA nodes and control groups of its process |
 //! | `jail` | what its process can reach once a guest runs |
+//! | `cable` | what connects it to the host's switch |
 //! | `delta` | delta disks from blanks |
 //! | `volumes` | disks of volumes: made, grown, and put back |
 //! | `direct` | whether they are written past the host's page cache |
@@ -19,6 +20,8 @@
 //! | `sockets` | its sockets, under paths of any length |
 //! | `qmp` | its monitor |
 //! | `running` | these together, as one running machine |
+//! | `migration` | its state on the way to another host |
+//! | `mirroring` | disks that go along |
 //! | `kernel_image` | the guest's kernel, unpacked for translated guests |
 //! | `probe` | whether KVM really runs a guest here |
 //!
@@ -26,6 +29,7 @@
 //! for a node lives longer than a package.
 
 mod block_node;
+pub(crate) mod cable;
 pub mod clones;
 pub mod command_line;
 pub mod confinement;
@@ -33,6 +37,8 @@ mod delta;
 mod direct;
 mod jail;
 mod kernel_image;
+mod migration;
+mod mirroring;
 mod nbd;
 mod open_disk;
 mod options;
@@ -48,16 +54,18 @@ mod tsc;
 mod volumes;
 
 pub use options::{AcceleratorChoice, QemuOptions};
+pub(crate) use process::found as find_process;
 pub(crate) use volumes::{from_raw, number_of, revert, snapshots};
 
 use super::{
-    BootSlot, Deadlines, Hypervisor, LaunchError, LaunchPlan, OpenDisk, RunningVm, VolumeDisk,
+    Awaiting, BootSlot, Deadlines, Hypervisor, LaunchError, LaunchPlan, OpenDisk, RunningVm,
+    VolumeDisk,
 };
 use crate::output::syslog::SyslogOptions;
 use berth_model::host::Accelerator;
 use berth_model::{Bytes, Shares};
 use clones::Clones;
-use command_line::Machine;
+use command_line::{Beginning, Machine, Uplink};
 use confinement::Binding;
 use jail::Jail;
 use qmp::Monitor;
@@ -85,6 +93,9 @@ pub struct Qemu {
 impl Qemu {
     /// Asks QEMU what it is, and finds out how guests are executed.
     pub async fn open(options: QemuOptions) -> Result<Arc<Qemu>, LaunchError> {
+        if options.taps {
+            cable::try_tap()?;
+        }
         let kernel = asset(&options.assets, "kernel", "vmlinuz")?;
         let initramfs = asset(&options.assets, "initramfs", "initramfs.img")?;
         let version = version(&options.program).await?;
@@ -96,6 +107,7 @@ impl Qemu {
             initramfs,
             tsc_khz: None,
             user_network: options.user_network,
+            clones_give_back: clones::giving_back::is_possible(),
         };
         machine.accelerator = match options.accelerator {
             AcceleratorChoice::Kvm => Accelerator::Kvm,
@@ -118,6 +130,69 @@ impl Qemu {
     /// Waits until nothing more is to be made ahead; for tests and tools.
     pub async fn stocked(&self) {
         self.clones.stocked().await;
+    }
+
+    async fn begin(&self, plan: &LaunchPlan, beginning: Beginning) -> Result<QemuVm, LaunchError> {
+        let machine = &self.machine;
+        let volumes = plan.volumes.iter().map(VolumeDisk::path);
+        distrust([plan.delta.clone()].into_iter().chain(volumes).collect()).await?;
+        let direct = direct::of(&plan.volumes).await?;
+        if !plan.volumes.is_empty() {
+            open_disk::link_spool(&plan.datastore, &plan.run_directory).await?;
+        }
+        let written = self.jail.refresh();
+        written.map_err(LaunchError::io("write into the jail of", &plan.run_directory))?;
+        let uplink = Uplink::of(&plan.network);
+        let binding = Binding::to(&plan.numa)?;
+        let overhead = crate::facts::overhead(machine.accelerator);
+        let (mut entrance, hold) =
+            self.options.confiner.confine(plan, overhead, binding.as_ref()).await?;
+        entrance.apart = self.jail.apart(machine.user_network, uplink);
+        let (program, run_directory) = (&self.options.program, &plan.run_directory);
+        let cloned = match beginning {
+            Beginning::Boot => {
+                self.clones.start(plan, binding.as_ref(), &entrance).await.map(Result::ok)
+            }
+            Beginning::Arrival { .. } => Ok(None),
+        };
+        match cloned {
+            Ok(Some((process, monitor))) => {
+                let vm = QemuVm::new(process, Some(monitor), run_directory, hold);
+                return Ok(vm.with_image_tool(&self.options.image_tool));
+            }
+            Ok(None) => {}
+            Err(error) => {
+                hold.release().await;
+                return Err(error);
+            }
+        }
+        let (wire, files) = match self.jail.cables.wire(uplink, run_directory) {
+            Ok(laid) => laid,
+            Err(error) => {
+                hold.release().await;
+                return Err(error);
+            }
+        };
+        let confined = (entrance, hold);
+        let vm = launch(program, run_directory, MONITOR_LIMIT, confined, files, |listeners| {
+            let mut words =
+                command_line::words_from(beginning, machine, plan, &direct, &wire, listeners);
+            self.jail.enter(&mut words);
+            words
+        })
+        .await
+        .map_err(|error| not_bound(in_use(error, &plan.delta), &plan.numa))?;
+        let growing = match beginning {
+            Beginning::Boot => plan.volumes.as_slice(),
+            // They are not its own yet.
+            Beginning::Arrival { .. } => &[],
+        };
+        if let Err(error) = fit(&vm, binding.as_ref(), plan, growing).await {
+            vm.power_off().await;
+            vm.ended().await;
+            return Err(error);
+        }
+        Ok(vm.with_image_tool(&self.options.image_tool))
     }
 }
 
@@ -168,46 +243,32 @@ impl Hypervisor for Qemu {
     }
 
     async fn launch(&self, plan: &LaunchPlan) -> Result<Arc<dyn RunningVm>, LaunchError> {
-        let machine = &self.machine;
-        let volumes = plan.volumes.iter().map(VolumeDisk::path);
-        distrust([plan.delta.clone()].into_iter().chain(volumes).collect()).await?;
-        let direct = direct::of(&plan.volumes).await?;
-        if !plan.volumes.is_empty() {
-            open_disk::link_spool(&plan.datastore, &plan.run_directory).await?;
+        Ok(Arc::new(self.begin(plan, Beginning::Boot).await?))
+    }
+
+    fn compatibility(&self) -> String {
+        let Machine { machine_type, accelerator, clones_give_back, .. } = &self.machine;
+        // A tap offers its guest more.
+        let driver = if self.options.taps { "kernel" } else { "switch" };
+        let balloon = if *clones_give_back { ".balloon" } else { "" };
+        format!("qemu.{machine_type}.{accelerator:?}.{driver}{balloon}").to_lowercase()
+    }
+
+    async fn receive(&self, plan: &LaunchPlan, balloon: bool) -> Result<Awaiting, LaunchError> {
+        if !plan.base.exists() {
+            return Err(LaunchError::BaseMissing(plan.base.clone()));
         }
-        let written = self.jail.refresh();
-        written.map_err(LaunchError::io("write into the jail of", &plan.run_directory))?;
-        let binding = Binding::to(&plan.numa)?;
-        let overhead = crate::facts::overhead(machine.accelerator);
-        let (mut entrance, hold) =
-            self.options.confiner.confine(plan, overhead, binding.as_ref()).await?;
-        entrance.apart = self.jail.apart(machine.user_network, command_line::has_network(plan));
-        let (program, run_directory) = (&self.options.program, &plan.run_directory);
-        match self.clones.start(plan, binding.as_ref(), &entrance).await {
-            Ok(Ok((process, monitor))) => {
-                let vm = QemuVm::new(process, Some(monitor), run_directory, hold);
-                return Ok(Arc::new(vm.with_image_tool(&self.options.image_tool)));
-            }
-            Ok(Err(_cold)) => {}
+        let marked = migration::mark_awaiting(&plan.run_directory);
+        marked.map_err(LaunchError::io("write into", &plan.run_directory))?;
+        let vm = self.begin(plan, Beginning::Arrival { balloon }).await?;
+        match async { migration::listen(&vm.monitor().await?).await }.await {
+            Ok(state) => Ok(Awaiting { machine: Arc::new(vm), state }),
             Err(error) => {
-                hold.release().await;
-                return Err(error);
+                vm.cut_power().await;
+                vm.ended().await;
+                Err(LaunchError::Monitor(error))
             }
         }
-        let confined = (entrance, hold);
-        let vm = launch(program, run_directory, MONITOR_LIMIT, confined, |listeners| {
-            let mut words = command_line::words(machine, plan, &direct, listeners);
-            self.jail.enter(&mut words);
-            words
-        })
-        .await
-        .map_err(|error| not_bound(in_use(error, &plan.delta), &plan.numa))?;
-        if let Err(error) = fit(&vm, binding.as_ref(), plan).await {
-            vm.power_off().await;
-            vm.ended().await;
-            return Err(error);
-        }
-        Ok(Arc::new(vm.with_image_tool(&self.options.image_tool)))
     }
 
     async fn adopt(
@@ -237,7 +298,8 @@ impl Hypervisor for Qemu {
                 None
             }
         };
-        if let Some(monitor) = &monitor {
+        // Whether one that came from another host may go on is not known here.
+        if let Some(monitor) = monitor.as_ref().filter(|_| !migration::is_awaiting(run_directory)) {
             go_on(monitor).await;
         }
         let hold = self.options.confiner.resume(run_directory, name).await;
@@ -247,6 +309,10 @@ impl Hypervisor for Qemu {
 
     async fn weigh(&self, plan: &LaunchPlan, shares: Shares) {
         self.options.confiner.weigh(&plan.run_directory, &plan.name(), shares).await;
+    }
+
+    fn expect_kind(&self, kind: &berth_model::availability::witness::MachineKind) {
+        self.clones.expect_kind(kind);
     }
 
     async fn close(&self) {

@@ -134,6 +134,8 @@ impl OpenDisk for QemuDisk {
         let node = self.node().await.map_err(LaunchError::Monitor)?;
         let copy = node.copy(&self.serial);
         new_disk(image_tool, target, node.size).await?;
+        crate::keeper::mirror_begins(&self.run_directory, &self.serial, target)
+            .map_err(LaunchError::io("tell the keeper in", &self.run_directory))?;
         let (file, direct) = direct::open(target, true).await?;
         let begin = async {
             let path = self.monitor.give(&copy, file).await?;
@@ -203,12 +205,15 @@ impl OpenDisk for QemuDisk {
                 // The guest stays halted: what it wrote from now on would be in the old disk alone.
                 return Err(broke_off(error));
             }
+            crate::keeper::mirror_ends(&self.run_directory, &self.serial, with_copy);
             // The job is dismissed last, for it tells the next node that the guest is still to go on.
             if self.monitor.status().await? == "paused" {
                 self.monitor.execute("cont", Value::Null).await?;
             }
             self.monitor.execute("job-dismiss", json!({ "id": self.serial })).await?;
         }
+        // Of a mirror that never began.
+        crate::keeper::mirror_ends(&self.run_directory, &self.serial, false);
         let other = self.node().await?.copy(&self.serial);
         block_node::end(&self.monitor, &other).await?;
         self.release().await

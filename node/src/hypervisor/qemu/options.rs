@@ -25,6 +25,8 @@ pub struct QemuOptions {
     pub state_directory: PathBuf,
     pub accelerator: AcceleratorChoice,
     pub user_network: UserNetwork,
+    /// Machines on networks get taps, which the kernel connects, and no sockets to the switch.
+    pub taps: bool,
     pub deadlines: Deadlines,
     /// Most bytes of output in the log of one run.
     pub log_limit: Bytes,
@@ -52,6 +54,7 @@ impl QemuOptions {
             state_directory,
             accelerator: AcceleratorChoice::Probe,
             user_network: UserNetwork::Open,
+            taps: false,
             deadlines: Deadlines::default(),
             log_limit: Bytes::gib(1),
             syslog: SyslogOptions::default(),
@@ -63,7 +66,7 @@ impl QemuOptions {
 
 impl QemuOptions {
     pub(super) fn jail(&self, version: &str) -> Jail {
-        Jail::build(self.run_directory(), version)
+        Jail::build(self.run_directory(), version, self.taps)
     }
 
     /// Where run directories lie, among others.

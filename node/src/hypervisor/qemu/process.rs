@@ -73,6 +73,13 @@ pub fn name(run_directory: &Path, name: &str) -> io::Result<()> {
     file.write_all(format!("\n{name}\n").as_bytes())
 }
 
+/// The same open file, for a hypervisor to inherit: its number is above those that the hypervisor opens while it
+/// begins, which then do not depend on what the node has open.
+pub fn out_of_the_way(file: impl std::os::fd::AsFd) -> io::Result<OwnedFd> {
+    const LOWEST: i32 = 64;
+    Ok(rustix::io::fcntl_dupfd_cloexec(file, LOWEST)?)
+}
+
 /// Starts `program` with `run_directory` as working directory, where `entrance` puts it;
 /// `inherited` keep their numbers.
 pub fn spawn(
@@ -121,6 +128,9 @@ pub fn spawn(
         {
             rustix::io::write(&tell, &[PART])?;
             return Err(error.into());
+        }
+        if let Some(descriptor) = entrance.pretended_holes {
+            super::clones::giving_back::pretend_holes(descriptor)?;
         }
         rustix::process::setsid()?;
         for fd in &inherited {
@@ -186,7 +196,8 @@ pub fn end_found(run_directory: &Path, name: &str) -> io::Result<bool> {
     Ok(true)
 }
 
-fn found(run_directory: &Path, name: &str) -> io::Result<Option<(u32, OwnedFd)>> {
+/// As [`find`], without a runtime: its pid, and a pidfd.
+pub fn found(run_directory: &Path, name: &str) -> io::Result<Option<(u32, OwnedFd)>> {
     let text = match std::fs::read_to_string(run_directory.join(PID_FILE)) {
         Ok(text) => text,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),

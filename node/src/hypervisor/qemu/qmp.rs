@@ -8,6 +8,7 @@
 //! Does not: connect again by itself.
 
 use crate::hypervisor::MonitorError;
+use berth_model::Timestamp;
 use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags};
 use serde_json::{Value, json};
 use std::collections::VecDeque;
@@ -84,6 +85,7 @@ pub struct Monitor {
     commands: mpsc::Sender<Order>,
     shutdown: watch::Receiver<Option<Shutdown>>,
     migration: watch::Receiver<String>,
+    halted_at: watch::Receiver<Timestamp>,
 }
 
 /// Who ended the machine, as QEMU says before its process ends.
@@ -119,8 +121,9 @@ impl Monitor {
         let (lines, write) = greeted.await.map_err(|_| MonitorError::Silent(limit))??;
         let (commands, orders) = mpsc::channel(16);
         let (heard, shutdown, migration) = Heard::new();
+        let halted_at = heard.halted_at.subscribe();
         tokio::spawn(serve(lines, write, orders, heard));
-        Ok(Monitor { commands, shutdown, migration })
+        Ok(Monitor { commands, shutdown, migration, halted_at })
     }
 
     /// Executes one command.
@@ -174,17 +177,28 @@ impl Monitor {
     /// Waits until the machine's state has gone out, or come in. To be asked for before that begins; events
     /// of migration must be switched on.
     pub async fn moved(&self, limit: Duration) -> Result<(), MonitorError> {
+        self.migration_is("completed", limit).await
+    }
+
+    /// As [`Monitor::moved`], until the migration is in this state.
+    pub async fn migration_is(&self, wanted: &str, limit: Duration) -> Result<(), MonitorError> {
         let mut migration = self.migration.clone();
-        let over = migration.wait_for(|status| ["completed", "failed"].contains(&status.as_str()));
+        let ends = [wanted, "completed", "failed", "cancelled"];
+        let over = migration.wait_for(|status| ends.contains(&status.as_str()));
         match tokio::time::timeout(limit, over).await {
             Err(_) => Err(MonitorError::Silent(limit)),
             Ok(Err(_)) => Err(MonitorError::Closed),
-            Ok(Ok(status)) if *status == "completed" => Ok(()),
+            Ok(Ok(status)) if *status == wanted => Ok(()),
             Ok(Ok(_)) => Err(MonitorError::Refused {
                 command: "migrate".to_owned(),
                 reason: "the machine's state could not be moved".to_owned(),
             }),
         }
+    }
+
+    /// When its virtual CPUs were last heard to halt, by the host's clock.
+    pub fn halted_at(&self) -> Timestamp {
+        *self.halted_at.borrow()
     }
 
     /// What the machine does, in QEMU's words: `running`, `paused`, `io-error`, and more.
@@ -237,13 +251,15 @@ struct Heard {
     waiting: VecDeque<oneshot::Sender<Answer>>,
     shutdown: watch::Sender<Option<Shutdown>>,
     migration: watch::Sender<String>,
+    halted_at: watch::Sender<Timestamp>,
 }
 
 impl Heard {
     fn new() -> (Heard, watch::Receiver<Option<Shutdown>>, watch::Receiver<String>) {
         let (shutdown, ended) = watch::channel(None);
         let (migration, moved) = watch::channel(String::new());
-        (Heard { waiting: VecDeque::new(), shutdown, migration }, ended, moved)
+        let halted_at = watch::Sender::new(Timestamp(0));
+        (Heard { waiting: VecDeque::new(), shutdown, migration, halted_at }, ended, moved)
     }
 
     fn hear(&mut self, mut line: Value) {
@@ -267,6 +283,11 @@ impl Heard {
         if name == "SHUTDOWN" {
             let by_guest = event.pointer("/data/guest").and_then(Value::as_bool);
             self.shutdown.send_replace(Some(Shutdown { by_guest: by_guest == Some(true) }));
+        } else if name == "STOP" {
+            let part = |name: &str| event["timestamp"][name].as_u64().unwrap_or(0);
+            let at =
+                part("seconds").saturating_mul(1000).saturating_add(part("microseconds") / 1000);
+            self.halted_at.send_replace(Timestamp(at));
         } else if name == "MIGRATION"
             && let Some(status) = event.pointer("/data/status").and_then(Value::as_str)
         {

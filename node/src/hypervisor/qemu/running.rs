@@ -5,7 +5,7 @@ use super::confinement::Hold;
 use super::open_disk::{self, QemuDisk};
 use super::process::{self, Process};
 use super::qmp::Monitor;
-use super::{MONITOR_LIMIT, program, sockets, volumes};
+use super::{MONITOR_LIMIT, cable, program, sockets, volumes};
 use crate::hypervisor::{
     CONSOLE_FILE, Ended, GuestStream, MonitorError, OpenDisk, ProcessUsage, RunningVm, VolumeDisk,
     until_ended,
@@ -29,6 +29,7 @@ pub struct QemuVm {
     run_directory: PathBuf,
     ended: watch::Receiver<Option<Ended>>,
     image_tool: PathBuf,
+    cable: Option<String>,
     /// See [`QemuDisk::server`].
     server: Arc<Mutex<()>>,
 }
@@ -64,6 +65,7 @@ impl QemuVm {
             run_directory: run_directory.to_owned(),
             ended,
             image_tool: "qemu-img".into(),
+            cable: cable::word_in(run_directory),
             server: Arc::default(),
         }
     }
@@ -71,6 +73,10 @@ impl QemuVm {
     /// Disks that it needs for a while are made by this program.
     pub fn with_image_tool(self, image_tool: &Path) -> QemuVm {
         QemuVm { image_tool: image_tool.to_owned(), ..self }
+    }
+
+    pub fn run_directory(&self) -> &Path {
+        &self.run_directory
     }
 
     /// Tells it to end in order, and does not wait for that.
@@ -115,6 +121,10 @@ impl RunningVm for QemuVm {
     }
 
     async fn power_off(&self) {
+        // It would answer nothing, and keep the locks of its disks meanwhile.
+        if crate::keeper::is_halted(&self.run_directory, self.process.pid()) {
+            return self.cut_power().await;
+        }
         let orderly = async {
             // What it answers does not matter: it ends, or the time does.
             if let Ok(monitor) = self.monitor().await {
@@ -157,6 +167,10 @@ impl RunningVm for QemuVm {
 
     async fn grow(&self, disk: &VolumeDisk) -> Result<(), MonitorError> {
         volumes::grow(&self.monitor().await?, disk).await
+    }
+
+    fn cable(&self) -> Option<String> {
+        self.cable.clone()
     }
 
     fn usage(&self) -> Option<ProcessUsage> {

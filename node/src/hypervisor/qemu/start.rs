@@ -1,6 +1,6 @@
 //! One QEMU process from its command line to a monitor that answers, and its excuses in our words.
 
-use super::super::{LaunchError, LaunchPlan, MonitorError};
+use super::super::{LaunchError, LaunchPlan, MonitorError, VolumeDisk};
 use super::command_line::Listeners;
 use super::confinement::{Binding, Entrance, Hold};
 use super::process::{self, Process, SpawnError};
@@ -16,15 +16,17 @@ use std::time::Duration;
 /// How a start says that its process could not be held on processors.
 const NOT_HELD: &str = "its process cannot be held on the processors of its nodes";
 
-/// Starts QEMU in `run_directory` and waits until its monitor answers; else nothing is left running.
+/// Starts QEMU in `run_directory` and waits until its monitor answers; else nothing is left running. `files` are as
+/// in [`start`].
 pub(super) async fn launch(
     program: &Path,
     run_directory: &Path,
     limit: Duration,
     (entrance, hold): (Entrance, Hold),
+    files: Vec<OwnedFd>,
     words: impl FnOnce(Listeners) -> Vec<OsString>,
 ) -> Result<QemuVm, LaunchError> {
-    match start(program, run_directory, limit, entrance, Vec::new(), words).await {
+    match start(program, run_directory, limit, entrance, files, words).await {
         Ok((process, monitor)) => Ok(QemuVm::new(process, Some(monitor), run_directory, hold)),
         Err(error) => {
             hold.release().await;
@@ -43,7 +45,8 @@ pub(super) async fn start(
     words: impl FnOnce(Listeners) -> Vec<OsString>,
 ) -> Result<(Process, Monitor), LaunchError> {
     let listen = |name| {
-        sockets::listen(run_directory, name).map_err(LaunchError::io("listen in", run_directory))
+        let socket = sockets::listen(run_directory, name).and_then(process::out_of_the_way);
+        socket.map_err(LaunchError::io("listen in", run_directory))
     };
     let mut inherited =
         vec![listen(sockets::AGENT)?, listen(sockets::MONITOR)?, listen(sockets::DEBUG_MONITOR)?];
@@ -109,9 +112,10 @@ pub(super) async fn fit(
     vm: &QemuVm,
     binding: Option<&Binding>,
     plan: &LaunchPlan,
+    growing: &[VolumeDisk],
 ) -> Result<(), LaunchError> {
     let monitor = vm.monitor().await.map_err(LaunchError::Monitor)?;
-    for disk in &plan.volumes {
+    for disk in growing {
         volumes::grow(&monitor, disk).await.map_err(LaunchError::Monitor)?;
     }
     let Some(binding) = binding else { return Ok(()) };
@@ -183,11 +187,9 @@ mod tests {
     async fn a_hypervisor_that_does_not_start_is_quoted_and_gone() {
         let directory = tempfile::tempdir().unwrap();
         let free = Default::default();
-        let started =
-            launch(Path::new("qemu-system-x86_64"), directory.path(), MONITOR_LIMIT, free, |_| {
-                vec!["-machine".into(), "no-such-machine".into()]
-            })
-            .await;
+        let program = Path::new("qemu-system-x86_64");
+        let words = |_| vec!["-machine".into(), "no-such-machine".into()];
+        let started = launch(program, directory.path(), MONITOR_LIMIT, free, vec![], words).await;
         let text = started.unwrap_err().to_string();
         assert!(text.starts_with("the hypervisor did not start:"), "{text}");
         assert!(text.contains("no-such-machine") || text.contains("unsupported machine"), "{text}");

@@ -8,7 +8,7 @@
 //! open disks of any owner.
 //! Does not: become another user, for it cannot. So a disk is looked at before it is opened.
 
-use super::command_line::{self, UserNetwork};
+use super::command_line::{self, Uplink, UserNetwork};
 use super::confinement::{self, Entrance};
 use super::jail::Jail;
 use super::open_disk::{Process, QemuDisk};
@@ -61,14 +61,14 @@ pub async fn open(
     }
     remove(&directory);
     fs::create_dir_all(&directory).map_err(LaunchError::io("make", &directory))?;
-    let apart = jail.apart(UserNetwork::Restricted, false);
+    let apart = jail.apart(UserNetwork::Restricted, Uplink::None);
     // One that was dropped may still be on its way out of the last group.
     let group = format!("berth-volume-{name}-{}", crate::randomness::word());
     let (entrance, hold) = options.confiner.confine_disk_daemon(group, &directory).await?;
     let rights = Some(CapabilitySet::DAC_OVERRIDE);
     let confined = (Entrance { apart, rights, ..entrance }, hold);
     let started =
-        launch(&options.storage_daemon, &directory, MONITOR_LIMIT, confined, |listeners| {
+        launch(&options.storage_daemon, &directory, MONITOR_LIMIT, confined, vec![], |listeners| {
             command_line::volumes::storage_daemon(disk, direct, listeners)
         });
     let process = started.await.map_err(|error| in_use(error, &disk.path()))?;

@@ -51,6 +51,13 @@ impl Disks {
         }
         Ok(())
     }
+
+    /// Lets go of all that were opened with `ended`.
+    pub fn close(&self, ended: &watch::Receiver<Option<Ended>>) {
+        for mut holders in self.held.iter_mut() {
+            holders.retain(|holder| !holder.ended.same_channel(ended));
+        }
+    }
 }
 
 #[cfg(test)]

@@ -6,16 +6,17 @@ use super::script::{Script, Step};
 use berth_model::exec::{FromExec, OUTPUT_WINDOW, ToExec, output_cost};
 use berth_model::guest::{ExitCause, ProcessSpec, STDIN_WINDOW, StartFailure};
 use berth_model::stream::OutputStream;
+use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
 
 const SIGTERM: u8 = 15;
 
 /// Those that are still there.
-#[derive(Default)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Beside(BTreeMap<u32, Cat>);
 
 /// It says no more than it has credit for, as an agent does, and takes no more than it can say.
-#[derive(Default)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 struct Cat {
     held: VecDeque<Vec<u8>>,
     given_back: u64,

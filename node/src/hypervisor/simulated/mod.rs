@@ -18,32 +18,37 @@
 //! Anything else runs until a signal ends it, which a paused process hears when it goes on. The guest's half
 //! of the protocol is the real one.
 //!
+//! There is no cable to the switch, though a guest says that it has the NICs that it is told of.
+//!
 //! NUMA nodes and shares are taken and kept, and change nothing. Disks are locked as QEMU locks them, and none
 //! is made; what is done to an open one is remembered.
 //!
-//! Promises: what [`Hypervisor`] promises, within one process. Does not: outlive it.
+//! Promises: what [`Hypervisor`] promises, within one process. Does not: outlive it, but by a migration.
 
 mod disks;
 mod exec;
 mod guest;
+mod migration;
 mod open_disk;
 mod script;
 
 use super::{
-    BootSlot, Deadlines, Ended, GuestStream, Hypervisor, LaunchError, LaunchPlan, MonitorError,
-    OpenDisk, ProcessUsage, RunningVm, VolumeDisk, until_ended,
+    Awaiting, BootSlot, Deadlines, Ended, GuestStream, Hypervisor, LaunchError, LaunchPlan,
+    MonitorError, OpenDisk, ProcessUsage, RunningVm, VolumeDisk, until_ended,
 };
 use crate::output::syslog::SyslogOptions;
 use berth_model::host::Accelerator;
 use berth_model::{Bytes, Shares, VolumeId};
 use dashmap::DashMap;
 use disks::Disks;
+use guest::Control;
+use migration::Flow;
 use open_disk::SimulatedDisk;
 use script::{Script, Step};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
 use tokio::io::DuplexStream;
 use tokio::sync::{mpsc, watch};
 
@@ -83,6 +88,45 @@ impl Simulated {
     pub fn running(&self) -> usize {
         self.machines.iter().filter(|machine| machine.ended.borrow().is_none()).count()
     }
+
+    /// One that is `awaiting` another's state is halted, and has no disks yet.
+    fn begin(&self, plan: &LaunchPlan, awaiting: bool) -> Result<Arc<SimulatedVm>, LaunchError> {
+        let script = Script::of(&plan.spec);
+        if script.begins_with(Step::FailLaunch) {
+            return Err(LaunchError::NotStarted { last_words: "the script says so".to_owned() });
+        }
+        let (tell, ended) = watch::channel(None);
+        if !awaiting {
+            self.disks.open(&disks_of(plan), &ended)?;
+        }
+        let (links, connections) = mpsc::unbounded_channel();
+        let (controls, controlled) = mpsc::unbounded_channel();
+        let (cut, power) = watch::channel(true);
+        let vm = Arc::new(SimulatedVm {
+            plan: plan.clone(),
+            links,
+            controls,
+            flow: Mutex::default(),
+            ended,
+            power: cut,
+            executing: AtomicBool::new(true),
+            shares: watch::Sender::new(plan.spec.demand.shares),
+            disks: self.disks.clone(),
+        });
+        self.machines.insert(plan.run_directory.clone(), vm.clone());
+        let log = plan.log.clone();
+        tokio::spawn(async move {
+            let by_guest = guest::run(script, &log, connections, controlled, power, awaiting).await;
+            tell.send_replace(Some(Ended { by_guest, last_words: String::new() }));
+        });
+        Ok(vm)
+    }
+}
+
+/// Each with whether it is written.
+fn disks_of(plan: &LaunchPlan) -> Vec<(PathBuf, bool)> {
+    let volumes = plan.volumes.iter().map(|disk| (disk.path(), disk.writes));
+    volumes.chain([(plan.delta.clone(), true)]).collect()
 }
 
 impl Default for Simulated {
@@ -127,32 +171,16 @@ impl Hypervisor for Simulated {
     }
 
     async fn launch(&self, plan: &LaunchPlan) -> Result<Arc<dyn RunningVm>, LaunchError> {
-        let script = Script::of(&plan.spec);
-        if script.begins_with(Step::FailLaunch) {
-            return Err(LaunchError::NotStarted { last_words: "the script says so".to_owned() });
-        }
-        let (tell, ended) = watch::channel(None);
-        let volumes = plan.volumes.iter().map(|disk| (disk.path(), disk.writes));
-        let disks: Vec<_> = volumes.chain([(plan.delta.clone(), true)]).collect();
-        self.disks.open(&disks, &ended)?;
-        let (links, connections) = mpsc::unbounded_channel();
-        let (cut, power) = watch::channel(true);
-        let vm = Arc::new(SimulatedVm {
-            plan: plan.clone(),
-            links,
-            ended,
-            power: cut,
-            executing: AtomicBool::new(true),
-            shares: watch::Sender::new(plan.spec.demand.shares),
-            disks: self.disks.clone(),
-        });
-        self.machines.insert(plan.run_directory.clone(), vm.clone());
-        let log = plan.log.clone();
-        tokio::spawn(async move {
-            let by_guest = guest::run(script, &log, connections, power).await;
-            tell.send_replace(Some(Ended { by_guest, last_words: String::new() }));
-        });
-        Ok(vm)
+        Ok(self.begin(plan, false)?)
+    }
+
+    fn compatibility(&self) -> String {
+        "simulated".to_owned()
+    }
+
+    async fn receive(&self, plan: &LaunchPlan, _balloon: bool) -> Result<Awaiting, LaunchError> {
+        let machine = self.begin(plan, true)?;
+        Ok(Awaiting { state: machine.listen(), machine })
     }
 
     async fn adopt(
@@ -171,6 +199,9 @@ impl Hypervisor for Simulated {
         }
     }
 
+    /// Nothing is made ahead here.
+    fn expect_kind(&self, _: &berth_model::availability::witness::MachineKind) {}
+
     async fn close(&self) {}
 
     async fn open(&self, disk: &VolumeDisk) -> Result<Box<dyn OpenDisk>, LaunchError> {
@@ -184,6 +215,8 @@ impl Hypervisor for Simulated {
 struct SimulatedVm {
     plan: LaunchPlan,
     links: mpsc::UnboundedSender<DuplexStream>,
+    controls: mpsc::UnboundedSender<Control>,
+    flow: Mutex<Option<Flow>>,
     ended: watch::Receiver<Option<Ended>>,
     power: watch::Sender<bool>,
     executing: AtomicBool,
@@ -228,6 +261,10 @@ impl RunningVm for SimulatedVm {
 
     async fn grow(&self, _disk: &VolumeDisk) -> Result<(), MonitorError> {
         Ok(())
+    }
+
+    fn cable(&self) -> Option<String> {
+        None
     }
 
     fn usage(&self) -> Option<ProcessUsage> {

@@ -3,7 +3,7 @@
 use super::*;
 
 /// What a client asks for with `docker exec`.
-fn exec_spec(command: &str, stdin: bool) -> berth_model::ExecSpec {
+pub(super) fn exec_spec(command: &str, stdin: bool) -> berth_model::ExecSpec {
     use berth_model::guest::{Capabilities, ProcessSpec, Stdio};
     berth_model::ExecSpec {
         process: ProcessSpec {
@@ -27,23 +27,23 @@ fn exec_spec(command: &str, stdin: bool) -> berth_model::ExecSpec {
 }
 
 impl Host {
-    async fn exec(&self, number: u8, ask: ExecRequest) -> Client {
+    pub(super) async fn exec(&self, number: u8, ask: ExecRequest) -> Client {
         let exec = berth_model::ExecId::from_bytes([number; 32]);
         self.ask(StreamRequest::Exec { container: container(1), exec, ask }).await
     }
 
-    async fn create_exec(&self, number: u8, command: &str, stdin: bool) {
+    pub(super) async fn create_exec(&self, number: u8, command: &str, stdin: bool) {
         let spec = Box::new(exec_spec(command, stdin));
         let mut client = self.exec(number, ExecRequest::Create { epoch: Epoch(1), spec }).await;
         client.accepted().await;
         assert_eq!(client.next().await, Some(FromNode::End));
     }
 
-    async fn start_exec(&self, number: u8, attach: bool) -> Client {
+    pub(super) async fn start_exec(&self, number: u8, attach: bool) -> Client {
         self.exec(number, ExecRequest::Start { attach, size: None }).await
     }
 
-    async fn standing(&self, number: u8) -> berth_model::ExecStanding {
+    pub(super) async fn standing(&self, number: u8) -> berth_model::ExecStanding {
         let mut client = self.exec(number, ExecRequest::Inspect).await;
         client.accepted().await;
         match client.next().await {

@@ -75,16 +75,23 @@ fn names(report: &JobReport) -> Vec<&str> {
     report.snapshots.iter().flatten().map(|snapshot| snapshot.name.as_str()).collect()
 }
 
-async fn answer<T: DeserializeOwned>(mut client: Client) -> T {
+async fn answer<T: DeserializeOwned>(client: Client) -> T {
+    answer_with_progress(client).await.0
+}
+
+/// With what was told last before it: how much is done, of how much.
+async fn answer_with_progress<T: DeserializeOwned>(
+    mut client: Client,
+) -> (T, Option<(Bytes, Bytes)>) {
     client.accepted().await;
-    let mut all = Vec::new();
+    let (mut all, mut progress) = (Vec::new(), None);
     loop {
         match client.next().await {
-            Some(FromNode::Progress { .. }) => {}
+            Some(FromNode::Progress { current, total, .. }) => progress = Some((current, total)),
             Some(FromNode::Output { data, .. }) => all.extend(data),
             end => {
                 assert_eq!(end, Some(FromNode::End));
-                return berth_wire::codec::decode(&all, all.len()).unwrap();
+                return (berth_wire::codec::decode(&all, all.len()).unwrap(), progress);
             }
         }
     }
@@ -434,7 +441,8 @@ async fn a_volume_is_worked_on_under_the_container_that_has_it() {
     let why = "its snapshots first move only while no container has it".to_owned();
     assert_eq!(report.state, JobState::Failed { why });
     let _: JobReport = answer(begin(VolumeWork::DropSnapshot { name }, 1).await).await;
-    let report: JobReport = answer(begin(moving, 1).await).await;
+    let (report, progress) = answer_with_progress::<JobReport>(begin(moving, 1).await).await;
+    assert_eq!(progress, Some((SIZE, SIZE)));
     assert_eq!(report.state, JobState::Done { note: String::new() });
     let new = other.datastore.volume("main", disk.volume.id);
     assert!(new.join("volume.json").is_file() && new.join("volume.qcow2").is_file());

@@ -7,7 +7,9 @@ use crate::output;
 use crate::vm::entrance::Claim;
 use crate::vm::guest_link::{self, News};
 use crate::vm::guest_spec;
-use crate::vm::lifecycle::{Agent, Cause, Event, Machine, State};
+use crate::vm::leases::Leases;
+use crate::vm::lifecycle::{Agent, Cause, Event, Left, Machine, State};
+use crate::vm::migration::Whereabouts;
 use crate::vm::records::{self, off_thread};
 use crate::vm::translation::{
     heard_standing, look_for_left, not_started, setup_failed, start_failure, vm_sample,
@@ -33,6 +35,9 @@ const DISK_RETRY: Duration = Duration::from_millis(250);
 
 impl VmActor {
     pub(super) fn find_what_is_left(&mut self, context: &mut Context<Self>) {
+        if let Some(unsettled) = self.unsettled.take() {
+            return self.settle_first(unsettled, context);
+        }
         let (settings, hypervisor) = (self.settings.clone(), self.hypervisor.clone());
         let plan = self.plan.clone();
         let look = async move {
@@ -54,6 +59,9 @@ impl VmActor {
                 actor.metrics.began("adopted");
                 actor.machine_is_there(machine, context);
             }
+            // One that was to be moved has run, whatever is left of it.
+            let has_run = actor.migrated.is_some() && matches!(left, Left::Nothing { .. });
+            let left = if has_run { Left::Nothing { launched: true } } else { left };
             actor.event(Event::Left(left), context);
         });
         context.spawn(look);
@@ -68,6 +76,7 @@ impl VmActor {
             let run_directory = settings.run_directory.clone();
             let saved = off_thread(move || {
                 records::save_settings(&settings)?;
+                records::forget_base(&settings.directory)?;
                 output::forget_runs(&settings.directory, settings.epoch, most)?;
                 Ok(volumes::describe(&settings.volumes))
             });
@@ -103,10 +112,12 @@ impl VmActor {
         let (hypervisor, plan) = (self.hypervisor.clone(), self.plan.clone());
         // A visit has no right to end another.
         let home = self.settings.visits.is_none().then(|| self.settings.directory.clone());
+        let settings = self.settings.clone();
         let launch = async move {
             let mut until = Instant::now() + DISK_PATIENCE;
             let mut claim = None;
             loop {
+                let _admission = crate::keeper::admit(&settings).await?;
                 match hypervisor.launch(&plan).await {
                     Err(LaunchError::DiskInUse(_)) if Instant::now() < until => {}
                     launched => return launched,
@@ -136,10 +147,18 @@ impl VmActor {
         context.spawn(launch);
     }
 
-    fn machine_is_there(&mut self, machine: Arc<dyn RunningVm>, context: &mut Context<Self>) {
+    pub(super) fn machine_is_there(
+        &mut self,
+        machine: Arc<dyn RunningVm>,
+        context: &mut Context<Self>,
+    ) {
         self.metrics.machine_runs(true);
         self.machine.send_replace(Some(machine.clone()));
         self.weigh(context);
+        // The switch gets to know of it while it boots; of one that an earlier node left it knows.
+        if !self.adopted {
+            self.plug();
+        }
         let gone = async move { machine.ended().await };
         let gone = gone.into_actor(self).map(|ended, actor, context| {
             if let Some(link) = actor.link.take() {
@@ -235,12 +254,23 @@ impl VmActor {
 
     pub(super) fn set_up(&mut self, context: &mut Context<Self>) {
         self.took("boot");
-        if self.settings.volumes.is_empty() {
+        let join = self.join();
+        if self.settings.volumes.is_empty() && join.is_none() {
             return self.say_setup(context);
         }
-        let claim = self.claim_volumes().into_actor(self);
-        context.spawn(claim.map(|claimed, actor, context| match claimed {
-            Ok(()) => actor.say_setup(context),
+        let claim = self.claim_volumes();
+        let ready = async move {
+            let leases = match join {
+                Some(join) => join.await,
+                None => Leases::default(),
+            };
+            claim.await.map(|()| leases)
+        };
+        context.spawn(ready.into_actor(self).map(|ready, actor, context| match ready {
+            Ok(leases) => {
+                actor.leases = leases;
+                actor.say_setup(context);
+            }
             Err(error) => {
                 let exit = setup_failed(&error.to_string());
                 actor.event(Event::Agent(Agent::StartFailed(exit)), context);
@@ -254,6 +284,7 @@ impl VmActor {
         let spec = guest_spec::guest_spec(&self.settings, self.hypervisor.log_limit());
         self.say(guest_link::time(), context);
         self.say(HostToGuest::Entropy { bytes }, context);
+        self.say_nics(context);
         self.say(HostToGuest::Setup(Box::new(spec)), context);
     }
 
@@ -276,7 +307,7 @@ impl VmActor {
         self.request(guest_link::Request::Say(message), context);
     }
 
-    fn request(&mut self, request: guest_link::Request, context: &mut Context<Self>) {
+    pub(super) fn request(&mut self, request: guest_link::Request, context: &mut Context<Self>) {
         if let Err(mpsc::error::TrySendError::Full(request)) = self.requests.try_send(request) {
             let requests = self.requests.clone();
             // Without a link there is nobody to tell, and the deadlines go on counting.
@@ -322,6 +353,10 @@ impl VmActor {
         if let Some(usage) = machine.usage() {
             let (name, cpu) = (&self.settings.order.name, usage.cpu.as_secs_f64());
             self.metrics.hypervisor_used(&self.container, name, cpu, usage.resident.0);
+        }
+        // Disks and log may be another host's any moment.
+        if !matches!(*self.whereabouts.borrow(), Whereabouts::Here) {
+            return;
         }
         let unstall = async move { machine.unstall().await };
         context.spawn(unstall.into_actor(self).map(|stalled, actor, context| {

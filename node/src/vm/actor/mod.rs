@@ -5,25 +5,33 @@
 //! channel, everything else through futures that the actor itself spawned.
 
 mod machine;
+mod migration;
+mod networks;
 mod output;
 mod telling;
 mod volumes;
 
+pub use migration::Unsettled;
+
 use super::guest_link::{self, Queues};
 use super::handle::{Phase, VmHandle, Wishes};
+use super::leases::Leases;
 use super::lifecycle::{self, Action, Event, Order, State, Timer};
+use super::migration::Whereabouts;
 use super::translation::phase_of;
 use super::{VmFacts, VmSettings};
 use crate::hypervisor::{BootSlot, Deadlines, Hypervisor, LaunchPlan, RunningVm};
+use crate::networks::Networks;
 use crate::output::Readers;
 use actix::prelude::*;
 use berth_metrics::vm::VmMetrics;
 use berth_model::guest::{ExitStatus, HostToGuest};
-use berth_model::{Fact, Health, HealthReport, Timestamp};
-use std::collections::{BTreeMap, VecDeque};
+use berth_model::migration::MigrationNumber;
+use berth_model::{Attachments, Fact, Health, HealthReport, NetworkId, Timestamp};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
 /// Requests and pieces of stdin that wait for the link; who sends more waits.
@@ -35,18 +43,27 @@ const BEAT: Duration = Duration::from_secs(10);
 pub fn spawn(
     settings: VmSettings,
     hypervisor: Arc<dyn Hypervisor>,
+    networks: Networks,
     facts: VmFacts,
     metrics: VmMetrics,
     first: Event,
+    unsettled: Option<Unsettled>,
 ) -> VmHandle {
     let settings = Arc::new(settings);
-    let (wishes, wished) = watch::channel(Wishes::default());
+    let (migration, whereabouts) = match &unsettled {
+        Some(Unsettled::Ordered(migration, _)) => (Some(migration.clone()), Whereabouts::Open),
+        Some(Unsettled::Begun(_)) => (None, Whereabouts::Open),
+        None => (None, Whereabouts::Here),
+    };
+    let (wishes, wished) = watch::channel(Wishes { migration, ..Wishes::default() });
+    let whereabouts = watch::Sender::new(whereabouts);
     let (requests, requests_end) = mpsc::channel(REQUESTS);
     let (stdin, stdin_end) = mpsc::channel(STDIN_PIECES);
     let adopted = first == Event::Adopt;
     let (phase, phase_end) =
         watch::channel(if adopted { Phase::Adopting } else { Phase::Preparing });
     let (frozen, frozen_end) = watch::channel(false);
+    let (attached, attached_end) = watch::channel(None);
     let (health, health_end) = watch::channel(HealthReport::default());
     let (machine, machine_end) = watch::channel(None);
     let readers = Readers::default();
@@ -56,7 +73,9 @@ pub fn spawn(
         requests: requests.clone(),
         stdin,
         phase: phase_end,
+        whereabouts: whereabouts.subscribe(),
         frozen: frozen_end,
+        attached: attached_end,
         halts: Arc::default(),
         health: health_end,
         machine: machine_end,
@@ -71,6 +90,7 @@ pub fn spawn(
         deadlines: volumes::deadlines(hypervisor.deadlines(), &settings.order.spec),
         settings,
         hypervisor,
+        networks,
         facts,
         metrics,
         state: State::New,
@@ -79,7 +99,7 @@ pub fn spawn(
         wished,
         obeyed: Wishes::default(),
         requests,
-        queues: Some(Queues { requests: requests_end, stdin: stdin_end }),
+        queues: Some(Queues { requests: requests_end, stdin: stdin_end, inherited: None }),
         link: None,
         slot: None,
         timers: BTreeMap::new(),
@@ -89,10 +109,19 @@ pub fn spawn(
         marks: Marks::default(),
         phase,
         frozen,
+        attachments: None,
+        leases: Leases::default(),
+        attached,
         health,
         log_credit,
         readers,
         forwarding: None,
+        forwarding_stop: None,
+        unsettled,
+        migrated: None,
+        whereabouts,
+        ends: watch::Sender::new(false),
+        urging: None,
         exited: None,
         told_health: None,
         shown: None,
@@ -110,6 +139,7 @@ struct VmActor {
     container: String,
     deadlines: Deadlines,
     hypervisor: Arc<dyn Hypervisor>,
+    networks: Networks,
     facts: VmFacts,
     metrics: VmMetrics,
     state: State,
@@ -131,6 +161,11 @@ struct VmActor {
     phase: watch::Sender<Phase>,
     /// As the agent said last.
     frozen: watch::Sender<bool>,
+    /// What its guest is set up with.
+    attachments: Option<Attachments>,
+    leases: Leases,
+    /// As the agent said last.
+    attached: watch::Sender<Option<BTreeSet<NetworkId>>>,
     health: watch::Sender<HealthReport>,
     /// Up to where the guest may have written its log.
     log_credit: u64,
@@ -138,6 +173,16 @@ struct VmActor {
     readers: Readers,
     /// What sends its output to syslog.
     forwarding: Option<tokio::task::JoinHandle<()>>,
+    forwarding_stop: Option<oneshot::Sender<()>>,
+    /// Taken when it is looked for.
+    unsettled: Option<Unsettled>,
+    /// The last migration that was begun here.
+    migrated: Option<MigrationNumber>,
+    whereabouts: watch::Sender<Whereabouts>,
+    /// Tells a migration that the run is to end.
+    ends: watch::Sender<bool>,
+    /// What goes on telling a halted machine to run.
+    urging: Option<SpawnHandle>,
     /// The agent's last word.
     exited: Option<ExitStatus>,
     told_health: Option<Health>,
@@ -193,6 +238,7 @@ impl VmActor {
         for action in actions {
             self.carry_out(action, context);
         }
+        self.consider_sending(context);
         self.leave_if_let_go(context);
     }
 
@@ -224,6 +270,9 @@ impl VmActor {
             Action::Record(verdict) => self.record(verdict, context),
             Action::TellStarted(at) => self.tell_started(at, context),
             Action::TellEnded(verdict) => self.tell_ended(&verdict, context),
+            Action::Send => self.send(context),
+            Action::GiveUp => self.ends.send_modify(|ends| *ends = true),
+            Action::Leave => self.leave(),
             Action::Clean => self.clean(context),
             Action::Finish => context.stop(),
         }
@@ -264,6 +313,7 @@ impl VmActor {
                 if wishes.kill && !before.kill {
                     actor.event(Event::Order(Order::Kill), context);
                 }
+                actor.consider_sending(context);
             }
             Err(_) => {
                 actor.let_go = true;
@@ -286,13 +336,16 @@ impl VmActor {
             | State::Launching { .. }
             | State::Booting
             | State::SettingUp { .. }
-            | State::Running { .. } => context.stop(),
+            | State::Running { .. }
+            | State::Sending { .. } => context.stop(),
             State::Ending { .. }
             | State::Seeking { .. }
             | State::Recording { .. }
             | State::Telling { .. }
             | State::Cleaning { .. }
-            | State::Done { .. } => {}
+            | State::Done { .. }
+            | State::Leaving
+            | State::Elsewhere => {}
         }
     }
 

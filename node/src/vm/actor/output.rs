@@ -8,6 +8,7 @@ use actix::prelude::*;
 use berth_model::LogDriver;
 use berth_model::guest::{HostToGuest, LOG_RESERVE};
 use std::time::Duration;
+use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 /// What the console of a guest may grow to before it is emptied.
@@ -22,6 +23,8 @@ const LATECOMERS: Duration = Duration::from_secs(30);
 const LOG_RETRY: Duration = Duration::from_millis(5);
 /// A datastore that does not answer within this is not asked whether a process has ended.
 const LOOK_LIMIT: Duration = Duration::from_secs(5);
+/// A syslog server that takes nothing for so long holds up no migration, and may get some lines twice.
+const FORWARDING_LIMIT: Duration = Duration::from_secs(2);
 
 impl VmActor {
     /// Looks at files that a guest can make grow.
@@ -87,8 +90,30 @@ impl VmActor {
         if let (LogDriver::Syslog(to), None) = (&settings.order.spec.log, &self.forwarding) {
             let (directory, readers) = (settings.directory.clone(), self.readers.clone());
             let (epoch, named) = (settings.epoch, self.hypervisor.syslog().names(&to.server));
-            let forward = output::syslog::forward(directory, epoch, readers, (**to).clone(), named);
-            self.forwarding = Some(tokio::spawn(forward));
+            let (stop, stopped) = oneshot::channel();
+            // It outlives this actor, and is not stopped by its end.
+            let stopped = async {
+                if stopped.await.is_err() {
+                    std::future::pending::<()>().await;
+                }
+            };
+            let to = (**to).clone();
+            let forward = output::syslog::forward(directory, epoch, readers, to, named, stopped);
+            (self.forwarding, self.forwarding_stop) = (Some(tokio::spawn(forward)), Some(stop));
+        }
+    }
+
+    /// Until no more output goes to a syslog server from here, and it is written down how far it did.
+    pub(super) fn stop_forwarding(&mut self) -> impl Future<Output = ()> + use<> {
+        let (forwarding, stop) = (self.forwarding.take(), self.forwarding_stop.take());
+        // It may have ended by itself.
+        let _ = stop.map(|stop| stop.send(()));
+        async move {
+            if let Some(mut forwarding) = forwarding
+                && tokio::time::timeout(FORWARDING_LIMIT, &mut forwarding).await.is_err()
+            {
+                forwarding.abort();
+            }
         }
     }
 

@@ -5,12 +5,22 @@ use crate::vm::lifecycle::{self, Chore, Event, State, Verdict};
 use crate::vm::records::{self, RecordedExit, off_thread};
 use actix::prelude::*;
 use berth_model::{Fact, HealthReport, Timestamp};
+use std::io;
+use std::time::Duration;
+
+/// The end of a run is told though its datastore hangs: it waits so long for each answer from there.
+const DATASTORE_PATIENCE: Duration = Duration::from_secs(30);
+
+async fn patiently<T>(work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+    tokio::time::timeout(DATASTORE_PATIENCE, work).await?
+}
 
 impl VmActor {
     pub(super) fn seek_end(&mut self, context: &mut Context<Self>) {
         let log = self.plan.log.clone();
         self.then(context, async move {
-            Event::Sought(off_thread(move || Ok(records::end_in_log(&log))).await.ok().flatten())
+            let sought = patiently(off_thread(move || Ok(records::end_in_log(&log))));
+            Event::Sought(sought.await.ok().flatten())
         });
     }
 
@@ -27,7 +37,7 @@ impl VmActor {
         self.then(context, async move {
             let container = exit.container;
             let record = move || records::record_exit(&directory, &exit, durable);
-            if let Err(error) = off_thread(record).await {
+            if let Err(error) = patiently(off_thread(record)).await {
                 // It is told all the same; a later node finds it in the log, if it was the process's own.
                 tracing::error!(%container, %error, "cannot record how a run ended");
             }
@@ -46,6 +56,7 @@ impl VmActor {
         }
         self.forward_output();
         self.grow_volumes(context);
+        self.follow_networks(context);
         if self.started_at.is_none() {
             self.started_at = Some(at);
             if let Err(error) = records::save_started(&self.settings.run_directory, at) {
@@ -82,6 +93,8 @@ impl VmActor {
             verdict: verdict.clone(),
         };
         self.ended_part("record");
+        // Before anybody hears that another may have its addresses.
+        self.networks.unplug(&self.settings.run_directory);
         // Also of an end that could not be written down.
         self.readers.end();
         // It may have come while no node was there.
@@ -91,7 +104,7 @@ impl VmActor {
     }
 
     /// One at a time, in order.
-    fn tell(&mut self, fact: Fact, context: &mut Context<Self>) {
+    pub(super) fn tell(&mut self, fact: Fact, context: &mut Context<Self>) {
         self.outbox.push_back(fact);
         if !self.telling {
             self.tell_next(context);
@@ -101,7 +114,7 @@ impl VmActor {
     fn tell_next(&mut self, context: &mut Context<Self>) {
         let Some(fact) = self.outbox.pop_front() else {
             self.telling = false;
-            if matches!(self.state, State::Telling { .. }) {
+            if matches!(self.state, State::Telling { .. } | State::Leaving) {
                 self.event(Event::Chore(Chore::Told), context);
             }
             return;

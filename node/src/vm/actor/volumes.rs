@@ -122,6 +122,28 @@ mod tests {
     struct Witness(Mutex<Vec<&'static str>>);
 
     #[async_trait::async_trait]
+    impl crate::hypervisor::Mobile for Witness {
+        async fn has_balloon(&self) -> Result<bool, MonitorError> {
+            Ok(false)
+        }
+        async fn send(&self, _: Option<Bytes>) -> Result<Box<dyn GuestStream>, MonitorError> {
+            Err(MonitorError::Closed)
+        }
+        async fn gone_out(&self) -> Result<berth_model::Timestamp, MonitorError> {
+            Err(MonitorError::Closed)
+        }
+        async fn came_in(&self) -> Result<(), MonitorError> {
+            Err(MonitorError::Closed)
+        }
+        async fn go_on(&self) -> Result<(), MonitorError> {
+            Ok(())
+        }
+        async fn announce(&self) -> Result<(), MonitorError> {
+            Ok(())
+        }
+    }
+
+    #[async_trait::async_trait]
     impl RunningVm for Witness {
         async fn power_off(&self) {
             self.0.lock().unwrap().push("in order");
@@ -151,6 +173,9 @@ mod tests {
             let fits = disk.volume.size < TOO_LARGE;
             self.0.lock().unwrap().push(if fits { "grown" } else { "too large" });
             if fits { Ok(()) } else { Err(MonitorError::Closed) }
+        }
+        fn cable(&self) -> Option<String> {
+            None
         }
         fn usage(&self) -> Option<ProcessUsage> {
             None

@@ -1,12 +1,13 @@
 //! Made-up conversations: whatever a guest says, and in whatever order, its node neither breaks nor
 //! keeps more of it than it should.
 
-use super::super::exec::{Listener, SAYINGS};
 use super::*;
 use berth_fuzz::Fuzz;
 use berth_model::exec::{FromExec, OUTPUT_WINDOW};
-use berth_model::guest::{ExitCause, Standing};
+use berth_model::guest::{ExitCause, GuestToHost, Standing};
 use berth_model::stream::OutputStream;
+use berth_wire::channel::TO_HOST_MESSAGE_MAX;
+use berth_wire::codec;
 
 const EXEC: u32 = 5;
 
@@ -41,8 +42,8 @@ fn conversations() {
         let mut link = Link::new(Duration::from_secs(1));
         link.size = Some((24, 80));
         link.frozen = Some(true);
-        let (tell, mut heard) = mpsc::channel(SAYINGS);
-        link.listeners.add(EXEC, Listener::new(tell).0);
+        let (listener, Ends { said: mut heard, .. }) = Listener::new(EXEC, None);
+        link.listeners.add(listener);
         for message in said {
             // What comes of it is for others to judge.
             let _ = link.understand(message);

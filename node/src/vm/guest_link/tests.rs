@@ -1,8 +1,11 @@
 //! What the node tells an agent of its own accord, by what that agent knows.
 
 use super::*;
-use berth_model::{VolumeId, VolumeMount};
+use berth_model::exec::FromExec;
+use berth_model::guest::{ExitCause, GuestToHost};
+use berth_model::{ExecId, Incarnation, VolumeId, VolumeMount};
 use berth_wire::channel::TO_GUEST_MESSAGE_MAX;
+use berth_wire::codec;
 use std::ops::RangeInclusive;
 
 fn pass(from: &mut Endpoint, to: &mut Endpoint) {
@@ -76,9 +79,28 @@ fn an_older_agent_is_not_set_up_with_volumes() {
     };
     let (directory, volume) = ("/own".to_owned(), Mount::Volume(mount).text());
     let (old, _) = met(PROTOCOL_MIN..=VOLUMES_SINCE - 1);
-    assert!(!old.is_too_old_for(std::slice::from_ref(&directory)));
-    assert!(old.is_too_old_for(&[directory, volume.clone()]));
-    assert!(!met(PROTOCOL_MIN..=PROTOCOL_MAX).0.is_too_old_for(&[volume]));
+    assert_eq!(old.what_is_too_old(std::slice::from_ref(&directory)), None);
+    assert_eq!(old.what_is_too_old(&[directory, volume.clone()]), Some(OLDER_THAN_VOLUMES));
+    assert_eq!(met(PROTOCOL_MIN..=PROTOCOL_MAX).0.what_is_too_old(&[volume]), None);
+}
+
+#[test]
+fn an_older_agent_is_not_set_up_with_nics() {
+    let nics = GuestNics { nics: vec![], dns: vec![], dns_search: vec![], dns_options: vec![] };
+    let told = HostToGuest::SetNics(Box::new(nics.clone()));
+    // There are agents that speak 4 and know volumes, but no NICs.
+    for (last, refused, told) in
+        [(4, Some(OLDER_THAN_NETWORKS), vec![]), (PROTOCOL_MAX, None, vec![told])]
+    {
+        let (mut link, mut agent) = met(PROTOCOL_MIN..=last);
+        assert_eq!(link.what_is_too_old(&[]), None);
+        let (answer, mut answered) = oneshot::channel();
+        link.take(Request::SetNics { nics: Box::new(nics.clone()), answer });
+        assert_eq!(link.what_is_too_old(&[]), refused);
+        assert_eq!(heard(&mut link, &mut agent), told);
+        link.understand(GuestToHost::NicsSet { slots: vec![0, 2] });
+        assert_eq!(answered.try_recv(), Ok(vec![0, 2]));
+    }
 }
 
 #[test]
@@ -102,4 +124,88 @@ fn who_wants_a_volume_to_go_on_hears_when_it_does() {
     let (mut link, mut agent) = met(PROTOCOL_MIN..=VOLUMES_SINCE - 1);
     assert_eq!(freeze(&mut link, 9).try_recv(), Ok(false));
     assert_eq!(heard(&mut link, &mut agent), []);
+}
+
+const NUMBER: MigrationNumber = MigrationNumber { incarnation: Incarnation(0), count: 1 };
+
+fn hand_over(link: &mut Link) -> AgentLink {
+    let (answer, mut answered) = oneshot::channel();
+    link.take(Request::HandOver(answer));
+    answered.try_recv().unwrap()
+}
+
+/// The link of the next host, and what it knows at once.
+fn go_on(saved: AgentLink, agent: &mut Endpoint) -> (Link, Vec<News>) {
+    let mut link = Link::new(Duration::from_secs(1));
+    let news = link.inherit(NUMBER, saved);
+    link.endpoint.reconnected(2);
+    pass(&mut link.endpoint, agent);
+    pass(agent, &mut link.endpoint);
+    (link, news)
+}
+
+fn surely(link: &mut Link, sure: Sure) -> oneshot::Receiver<()> {
+    let (taken, was_taken) = oneshot::channel();
+    link.take(Request::Sure(sure, taken));
+    was_taken
+}
+
+#[test]
+fn stdin_that_was_on_its_way_to_a_guest_that_moved_reaches_it_once() {
+    let data = |bytes: &[u8]| HostToGuest::StdinData { bytes: bytes.to_vec() };
+    let (mut source, mut agent) = met(PROTOCOL_MIN..=PROTOCOL_MAX);
+    let (taken, mut was_taken) = oneshot::channel();
+    source.stdin = Some(Stdin::Data { bytes: Bytes::from_static(b"abcdef"), taken });
+    source.understand(GuestToHost::StdinCredit { upto: 2 });
+    assert_eq!(heard(&mut source, &mut agent), [data(b"ab")]);
+    source.understand(GuestToHost::StdinCredit { upto: 4 });
+    source.fill();
+    assert!(was_taken.try_recv().is_err(), "two bytes wait for credit");
+    let saved = hand_over(&mut source);
+    assert!(was_taken.try_recv().is_ok());
+
+    let (mut target, _) = go_on(saved, &mut agent);
+    assert_eq!(heard(&mut target, &mut agent), [data(b"cd")]);
+    target.understand(GuestToHost::StdinCredit { upto: 100 });
+    assert_eq!(heard(&mut target, &mut agent), [data(b"ef")]);
+}
+
+#[test]
+fn an_end_that_the_source_has_heard_is_known_to_the_target() {
+    let (mut source, mut agent) = met(PROTOCOL_MIN..=PROTOCOL_MAX);
+    let cause = ExitCause::Code(3);
+    let status = ExitStatus { cause, oom_killed: false, time_ns: 1, log_bytes: 0 };
+    source.understand(GuestToHost::Health(Box::default()));
+    source.understand(GuestToHost::Exited(status));
+    let (_, news) = go_on(hand_over(&mut source), &mut agent);
+    assert!(matches!(news[..], [News::Health(_), News::Exited(told)] if told == status));
+}
+
+#[test]
+fn an_exec_goes_on_at_the_target_an_errand_is_left_and_what_comes_late_waits() {
+    let to = |exec, say| HostToGuest::Exec { exec, say };
+    let (mut source, mut agent) = met(PROTOCOL_MIN..=PROTOCOL_MAX);
+    let [(exec, _ends), (errand, _more)] =
+        [Listener::new(1, Some(ExecId::from_bytes([1; 32]))), Listener::new(2, None)];
+    source.listeners.add(exec);
+    source.listeners.add(errand);
+    source.understand(GuestToHost::Exec { exec: 1, said: FromExec::Started { pid: 9 } });
+    assert!(surely(&mut source, Sure::Say(1, ToExec::Stdin(vec![7; 5]))).try_recv().is_ok());
+    let saved = hand_over(&mut source);
+    let mut late = surely(&mut source, Sure::Say(1, ToExec::Eof));
+    assert!(late.try_recv().is_err());
+
+    let (mut target, _) = go_on(saved, &mut agent);
+    let told = [to(1, ToExec::Stdin(vec![7; 5])), to(2, ToExec::Leave)];
+    assert_eq!(heard(&mut target, &mut agent), told);
+    let (answer, mut answered) = oneshot::channel();
+    target.take(Request::Arrivals(NUMBER, answer));
+    let [mut ends] = <[Ends; 1]>::try_from(answered.try_recv().unwrap()).unwrap();
+    assert_eq!(ends.from.stdin_sent, 5);
+    assert_eq!(ends.said.try_recv(), Ok(FromExec::Started { pid: 9 }));
+
+    // Had it stayed.
+    source.take(Request::Stay);
+    assert!(late.try_recv().is_ok());
+    assert_eq!(source.waiting.back(), Some(&to(1, ToExec::Eof)));
 }

@@ -32,6 +32,7 @@ pub(super) fn ending(cause: Cause, event: Event, now: Timestamp) -> Step {
         | Event::Agent(_)
         | Event::Sought(_)
         | Event::Expired(_)
+        | Event::Migrating(_)
         | Event::Chore(_) => (State::Ending { cause }, vec![]),
     }
 }
@@ -53,6 +54,7 @@ pub(super) fn seeking(
         | Event::Machine(_)
         | Event::Agent(_)
         | Event::Expired(_)
+        | Event::Migrating(_)
         | Event::Chore(_) => (State::Seeking { cause, last_words }, vec![]),
     }
 }

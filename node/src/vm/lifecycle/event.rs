@@ -19,6 +19,16 @@ pub enum Event {
     Sought(Option<(Exit, Timestamp)>),
     Expired(Timer),
     Chore(Chore),
+    Migrating(Migrating),
+}
+
+/// Of a run that is to go on at another host.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Migrating {
+    Ordered,
+    Stayed,
+    /// Its machine here is gone, and the outcome is being told.
+    Moved,
 }
 
 /// What the node was told.
@@ -38,6 +48,8 @@ pub enum Left {
     Machine { started_at: Option<Timestamp> },
     /// No machine; `launched` if there ever was one.
     Nothing { launched: bool },
+    /// The run is another host's, as after [`Migrating::Moved`].
+    Elsewhere,
 }
 
 /// What the hypervisor says.
@@ -103,7 +115,7 @@ impl Timer {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// Look for a recorded end, then for the machine.
+    /// Settle a migration that is open, or that brings the run; look for a recorded end, then for the machine.
     FindWhatIsLeft,
     Prepare,
     /// Wait for this run's turn to boot.
@@ -127,6 +139,12 @@ pub enum Action {
     Record(Verdict),
     TellStarted(Timestamp),
     TellEnded(Verdict),
+    /// Begin the migration that is ordered.
+    Send,
+    /// Bring it to its outcome at once.
+    GiveUp,
+    /// Let go of what serves a run that is another host's.
+    Leave,
     /// Remove the run directory.
     Clean,
     /// Nothing is left to do.

@@ -19,22 +19,28 @@
 //! ```
 //! A machine that goes by itself leads from where it was to Seeking.
 //!
+//! ```text
+//!  Running ─Ordered─► Sending ─Moved─► Leaving ─Told, Cleaned─► Elsewhere
+//!     ▲─────Stayed───────┘                ▲── Adopting, as which a run also comes from another host
+//! ```
+//!
 //! A stop signals the process, after its grace kills it, and if even that does not help cuts the power.
 //! Before the process runs there is nothing to ask, so the power is cut at once. A process that has ended
 //! may leave much that its guest still writes to its disk; for that there is time.
 //!
-//! Promises, held by the tests: every run ends in exactly one terminal fact; that fact is told only
+//! Promises, held by the tests: every run that does not leave ends in exactly one terminal fact; that is told only
 //! when no machine of this run exists and its end is recorded; whatever has happened, a kill ends the
 //! run as soon as the world answers; the process's own end, if it is known, is what is told.
 //! Does not: wait, look, or know the time but as events bring it.
 
 mod ending;
 mod event;
+mod moving;
 mod running;
 mod starting;
 mod verdict;
 
-pub use event::{Action, Agent, Chore, Event, Left, Machine, Order, Timer};
+pub use event::{Action, Agent, Chore, Event, Left, Machine, Migrating, Order, Timer};
 pub use verdict::{Cause, Kind, Verdict};
 
 use crate::hypervisor::Deadlines;
@@ -68,6 +74,14 @@ pub enum State {
         started_at: Timestamp,
         stopping: Stopping,
     },
+    /// It is open whether it goes on at another host; what would end it is `held` until that is known.
+    Sending {
+        started_at: Timestamp,
+        held: Vec<Event>,
+    },
+    /// It is another host's, and has no end here.
+    Leaving,
+    Elsewhere,
     /// The power goes off.
     Ending {
         cause: Cause,
@@ -126,6 +140,11 @@ pub fn step(state: State, event: Event, now: Timestamp, deadlines: &Deadlines) -
         State::Running { started_at, stopping } => {
             running::running(started_at, stopping, event, now, deadlines)
         }
+        State::Sending { started_at, held } => {
+            moving::sending(started_at, held, event, now, deadlines)
+        }
+        State::Leaving => moving::leaving(&event),
+        State::Elsewhere => (State::Elsewhere, vec![]),
         State::Ending { cause } => ending::ending(cause, event, now),
         State::Seeking { cause, last_words } => {
             ending::seeking(cause, last_words, event, now, deadlines)
@@ -186,7 +205,7 @@ fn exited(exit: Exit, at: Timestamp) -> Verdict {
 impl State {
     /// Whether nothing of the run is left to be done.
     pub fn is_done(&self) -> bool {
-        matches!(self, State::Done { .. })
+        matches!(self, State::Done { .. } | State::Elsewhere)
     }
 }
 

@@ -1,8 +1,8 @@
 //! While the process runs: stopping it, and noticing that it cannot be.
 
 use super::{
-    Action, Agent, Cause, Event, Machine, Order, State, Step, Stopping, Timer, exited, power_off,
-    seek,
+    Action, Agent, Cause, Event, Machine, Migrating, Order, State, Step, Stopping, Timer, exited,
+    power_off, seek,
 };
 use crate::hypervisor::Deadlines;
 use berth_model::Timestamp;
@@ -29,6 +29,9 @@ pub(super) fn running(
             }
         },
         Event::Order(Order::Kill) => power_off(Cause::Ordered { code: 137, started: true }),
+        Event::Migrating(Migrating::Ordered) if stopping == Stopping::No => {
+            (State::Sending { started_at, held: Vec::new() }, vec![Action::Send])
+        }
         Event::Expired(Timer::Grace) => match stopping {
             Stopping::Asked(_) => {
                 let actions = vec![Action::Signal(SIGKILL), Action::Arm(Timer::End, deadlines.end)];
@@ -72,6 +75,7 @@ pub(super) fn running(
         | Event::Machine(_)
         | Event::Sought(_)
         | Event::Expired(_)
+        | Event::Migrating(_)
         | Event::Chore(_) => unchanged,
     }
 }

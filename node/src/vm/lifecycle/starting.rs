@@ -1,5 +1,6 @@
 //! From the order to the process running: what may go wrong before there is anything to ask.
 
+use super::moving::leave;
 use super::running::begin_stop;
 use super::{
     Action, Agent, Cause, Event, Left, Machine, Order, State, Step, Stopping, Timer, Wish, exited,
@@ -19,6 +20,7 @@ pub(super) fn new(event: Event) -> Step {
         | Event::Agent(_)
         | Event::Sought(_)
         | Event::Expired(_)
+        | Event::Migrating(_)
         | Event::Chore(_) => (State::New, vec![]),
     }
 }
@@ -27,6 +29,7 @@ pub(super) fn adopting(wish: Wish, event: Event, now: Timestamp, deadlines: &Dea
     match event {
         Event::Order(order) => (State::Adopting { wish: wish.after(&order) }, vec![]),
         Event::Left(Left::Recorded(verdict)) => telling(verdict),
+        Event::Left(Left::Elsewhere) => leave(),
         Event::Left(Left::Nothing { launched: false }) => match wish {
             Wish::Run => (State::Preparing { wish }, vec![Action::Prepare]),
             Wish::Stop(_) | Wish::Kill => never_started(wish, now, deadlines),
@@ -58,6 +61,7 @@ pub(super) fn adopting(wish: Wish, event: Event, now: Timestamp, deadlines: &Dea
         | Event::Agent(_)
         | Event::Sought(_)
         | Event::Expired(_)
+        | Event::Migrating(_)
         | Event::Chore(_) => (State::Adopting { wish }, vec![]),
     }
 }
@@ -77,6 +81,7 @@ pub(super) fn preparing(wish: Wish, event: Event, now: Timestamp, deadlines: &De
         | Event::Agent(_)
         | Event::Sought(_)
         | Event::Expired(_)
+        | Event::Migrating(_)
         | Event::Chore(_) => (State::Preparing { wish }, vec![]),
     }
 }
@@ -94,6 +99,7 @@ pub(super) fn queued(event: Event, now: Timestamp, deadlines: &Deadlines) -> Ste
         | Event::Agent(_)
         | Event::Sought(_)
         | Event::Expired(_)
+        | Event::Migrating(_)
         | Event::Chore(_) => (State::Queued, vec![]),
     }
 }
@@ -113,6 +119,7 @@ pub(super) fn launching(wish: Wish, event: Event, now: Timestamp, deadlines: &De
         | Event::Agent(_)
         | Event::Sought(_)
         | Event::Expired(_)
+        | Event::Migrating(_)
         | Event::Chore(_) => (State::Launching { wish }, vec![]),
     }
 }
@@ -139,6 +146,7 @@ pub(super) fn booting(event: Event, now: Timestamp, deadlines: &Deadlines) -> St
         | Event::Machine(_)
         | Event::Sought(_)
         | Event::Expired(_)
+        | Event::Migrating(_)
         | Event::Chore(_) => (State::Booting, vec![]),
     }
 }
@@ -167,6 +175,7 @@ pub(super) fn setting_up(
         | Event::Machine(_)
         | Event::Sought(_)
         | Event::Expired(_)
+        | Event::Migrating(_)
         | Event::Chore(_) => (State::SettingUp { stop }, vec![]),
     }
 }

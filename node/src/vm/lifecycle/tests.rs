@@ -1,5 +1,6 @@
 //! The lifecycle against every order of events: one terminal fact, and an end in any case.
 
+mod moving;
 mod random;
 
 use super::*;
@@ -70,6 +71,9 @@ impl Run {
             | Action::SeekEnd
             | Action::Record(_)
             | Action::TellStarted(_)
+            | Action::Send
+            | Action::GiveUp
+            | Action::Leave
             | Action::Clean
             | Action::Finish => None,
         });

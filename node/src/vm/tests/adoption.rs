@@ -43,7 +43,8 @@ async fn a_volume_grows_when_it_is_larger_and_whenever_that_may_not_have_been_do
     let settings = VmSettings { volumes: volumes.clone(), ..bench.settings() };
     let (hypervisor, tell, metrics) =
         (bench.hypervisor.clone(), bench.tell.clone(), bench.metrics.clone());
-    let handle = start(settings.clone(), hypervisor.clone(), tell.clone(), metrics.clone());
+    let handle =
+        start(settings.clone(), hypervisor.clone(), networks(), tell.clone(), metrics.clone());
     bench.started().await;
     volumes[0].volume.state = VolumeState::Ready;
     handle.grow(volumes.clone());
@@ -52,7 +53,7 @@ async fn a_volume_grows_when_it_is_larger_and_whenever_that_may_not_have_been_do
     handle.grow(volumes.clone());
     assert_eq!(handle.wishes.borrow().volumes.as_ref(), Some(&volumes));
     drop(handle);
-    let handle = adopt(settings, hypervisor, tell, metrics);
+    let handle = adopt(settings, hypervisor, networks(), tell, metrics);
     bench.started().await;
     handle.grow(volumes.clone());
     assert_eq!(handle.wishes.borrow().volumes.as_ref(), Some(&volumes));
@@ -67,7 +68,8 @@ async fn an_end_that_was_cut_short_at_any_step_is_told_once_and_the_next_run_has
         let first = VmSettings { volumes: vec![machine.volume(1, 1)], ..bench.settings() };
         let (hypervisor, tell, metrics) =
             (bench.hypervisor.clone(), bench.tell.clone(), bench.metrics.clone());
-        let handle = start(first.clone(), hypervisor.clone(), tell.clone(), metrics.clone());
+        let handle =
+            start(first.clone(), hypervisor.clone(), networks(), tell.clone(), metrics.clone());
         bench.started().await;
         let running = handle.machine().unwrap();
         drop(handle);
@@ -81,14 +83,15 @@ async fn an_end_that_was_cut_short_at_any_step_is_told_once_and_the_next_run_has
             let exit = RecordedExit { container, epoch, started_at, verdict };
             records::record_exit(&first.directory, &exit, true).unwrap();
         }
-        let handle = adopt(first.clone(), hypervisor.clone(), tell.clone(), metrics.clone());
+        let handle =
+            adopt(first.clone(), hypervisor.clone(), networks(), tell.clone(), metrics.clone());
         assert_eq!(bench.exited().await.code, 9);
         bench.over(&handle).await;
 
         let run_directory = first.run_directory.with_file_name("2");
         let volumes = vec![machine.volume(1, 2)];
         let next = VmSettings { epoch: Epoch(2), run_directory, volumes, ..first };
-        let handle = start(next, hypervisor, tell, metrics);
+        let handle = start(next, hypervisor, networks(), tell, metrics);
         bench.started().await;
         assert_eq!(bench.exited().await.code, 9);
         bench.over(&handle).await;

@@ -12,7 +12,7 @@ async fn who_is_attached_misses_nothing_though_output_is_not_kept() {
     let mut settings = bench.settings();
     Arc::make_mut(&mut settings.order.spec).log = LogDriver::None;
     let (directory, hypervisor) = (settings.directory.clone(), bench.hypervisor.clone());
-    let handle = start(settings, hypervisor, bench.tell.clone(), bench.metrics.clone());
+    let handle = start(settings, hypervisor, networks(), bench.tell.clone(), bench.metrics.clone());
     bench.started().await;
     let from = OutputFrom::Start;
     let mut reader = Reader::attach(&directory, Epoch(1), from, handle.readers()).await.unwrap();
@@ -43,7 +43,7 @@ async fn whose_output_is_to_go_to_the_host_itself_does_not_start_unless_the_opti
     let server = SyslogServer::Unix("/dev/log".to_owned());
     Arc::make_mut(&mut settings.order.spec).log = syslog(server);
     let (hypervisor, tell) = (bench.hypervisor.clone(), bench.tell.clone());
-    let handle = start(settings, hypervisor, tell, bench.metrics.clone());
+    let handle = start(settings, hypervisor, networks(), tell, bench.metrics.clone());
     let exit = bench.start_failed().await;
     assert_eq!(exit.code, 128);
     let words = "unix:///dev/log, which is the host's own";
@@ -63,7 +63,7 @@ async fn the_last_lines_of_a_run_that_no_node_saw_end_go_to_syslog() {
     Arc::make_mut(&mut settings.order.spec).log = syslog(SyslogServer::Udp(address));
     let around = || (bench.hypervisor.clone(), bench.tell.clone(), bench.metrics.clone());
     let (hypervisor, tell, metrics) = around();
-    let handle = start(settings.clone(), hypervisor, tell, metrics);
+    let handle = start(settings.clone(), hypervisor, networks(), tell, metrics);
     let (hypervisor, tell, metrics) = around();
     bench.started().await;
     let machine = handle.machine().unwrap();
@@ -72,7 +72,7 @@ async fn the_last_lines_of_a_run_that_no_node_saw_end_go_to_syslog() {
     machine.power_off().await;
     machine.ended().await;
 
-    let _handle = adopt(settings, hypervisor, tell, metrics);
+    let _handle = adopt(settings, hypervisor, networks(), tell, metrics);
     assert_eq!(bench.exited().await.code, 0);
     let mut heard = [0; 1000];
     let count = server.recv(&mut heard).await.unwrap();

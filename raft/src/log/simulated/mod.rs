@@ -6,9 +6,9 @@
 //! ```
 //!
 //! Promises: the same seed and the same calls give the same disk. A power cut keeps all that was
-//! synced; of the rest it keeps any choice of sectors. Names change in their order, as in a journal,
-//! and are safe after the next sync of any file: raft-engine syncs its directory right after it, past
-//! this trait.
+//! synced; of the rest it keeps any choice of sectors, each as it was at some moment. Names change in
+//! their order, as in a journal, and are safe after the next sync of any file: raft-engine syncs its
+//! directory right after it, past this trait.
 //! Does not: reorder names, lose what was synced unless it is told to flip bits.
 //!
 //! raft-engine looks for the names of its files in a real directory, so there is an empty file in one
@@ -343,18 +343,21 @@ impl Bytes {
                 Leaves::Any => toss(),
             }
         };
+        // The file after each change. The system writes whole sectors of it, so that none has a later
+        // change without the earlier ones.
+        let mut whole = self.synced.clone();
         for change in self.changes.drain(..) {
+            change.apply(&mut whole);
             match change {
                 Change::Length(_) if !stays() => {}
                 Change::Length(_) => change.apply(&mut self.synced),
-                Change::Write { mut at, bytes } => {
-                    let mut left = &bytes[..];
-                    while !left.is_empty() {
-                        let (sector, rest) = left.split_at(left.len().min(SECTOR - at % SECTOR));
+                Change::Write { at, bytes } => {
+                    let end = at + bytes.len();
+                    for sector in (at - at % SECTOR..end).step_by(SECTOR) {
                         if stays() {
-                            write(&mut self.synced, at, sector);
+                            let until = whole.len().min(sector + SECTOR);
+                            write(&mut self.synced, sector, &whole[sector..until]);
                         }
-                        (at, left) = (at + sector.len(), rest);
                     }
                 }
             }

@@ -290,6 +290,43 @@ fn what_a_failed_sync_did_not_bring_to_the_disk_is_there_before_it_is_believed()
     assert_eq!(bench.read().unwrap(), then);
 }
 
+/// When the power went, the disk had written all of it but the first sector, in which the head of the
+/// file stands too.
+#[test]
+fn a_log_whose_very_first_batch_is_torn_opens_and_is_empty() {
+    let mut bench = Bench::new(1);
+    // Room is set aside and the batch written, but not synced.
+    bench.disk.lose_power_after(2);
+    assert!(bench.run(&[Step::Append { back: 0, count: 0, bytes: 2_000 }]).is_some());
+    let path = bench.directory.path().join("0000000000000001.raftlog");
+    {
+        let mut content = bench.disk.content();
+        let file = content.names[&path];
+        let bytes = content.files.get_mut(&file).unwrap();
+        let mut first = bytes.synced.clone();
+        first.resize(SECTOR, 0);
+        bytes.now[..SECTOR].copy_from_slice(&first);
+    }
+    bench.disk.kill();
+    bench.open().unwrap();
+    assert_eq!(bench.read().unwrap(), None);
+}
+
+#[test]
+fn a_sector_is_left_as_it_was_at_some_moment() {
+    for seed in 0..64 {
+        let disk = SimulatedDisk::new(seed);
+        let mut file = disk.files().create("file").unwrap();
+        file.sync().unwrap();
+        file.write_all(b"head").unwrap();
+        file.write_all(b" and more").unwrap();
+        disk.lose_power();
+        let mut bytes = Vec::new();
+        disk.files().look(Path::new("file")).unwrap().read_to_end(&mut bytes).unwrap();
+        assert!([&b""[..], b"head", b"head and more"].contains(&&bytes[..]), "{bytes:?}");
+    }
+}
+
 #[test]
 fn a_disk_that_lies_about_its_syncs_is_found_out() {
     let mut bench = Bench::new(2);

@@ -4,7 +4,7 @@ use super::cell::*;
 use super::node::FakeNode;
 use crate::fleet::testing::*;
 use crate::placement::{Ask, Load};
-use crate::{Consistency, SubmitError};
+use crate::{Consistency, Request, SubmitError};
 use berth_model::command::CommandBody;
 use berth_model::{Bytes, Change, Demand, Filter, IdempotencyKey, MilliCpus, Rejection, VmState};
 
@@ -145,5 +145,39 @@ async fn every_acknowledged_write_is_in_a_read_that_begins_after_it_on_any_repli
             let reading = reader.read(Consistency::Linearizable).await.unwrap();
             assert!(reading.fleet.container(vm_id(n)).is_some());
         }
+    }
+}
+
+#[actix_rt::test]
+async fn a_host_is_told_of_networks_before_it_is_to_run_what_is_on_them() {
+    let cell = TestCell::started(1).await;
+    let start = |n| FakeNode::start(&cell, host_id(n), switched(n, facts(n, "main", &[100])));
+    let nodes = [start(1), start(2)];
+    let scheduler = cell.any();
+    let fleet = wait_for(scheduler, |fleet| fleet.hosts().len() == 2).await;
+    assert!(fleet.knows_networks());
+    let endpoint = fleet.endpoints().next().unwrap().id;
+    let ask = async |body| {
+        scheduler.submit(Request { endpoint, ..request(body) }).await.unwrap();
+    };
+    ask(new_image(&["busybox:latest"], 100)).await;
+    ask(CommandBody::CreateNetwork(Box::new(new_network(1)))).await;
+    for n in 1..=2 {
+        let mut spec = attached(vec![nic(1)], vec![port(80, 81)]);
+        spec.demand.host = Some(host_id(n));
+        ask(new_container(n, spec)).await;
+        wait_for_state(scheduler, vm_id(n), "created").await;
+        ask(CommandBody::StartContainer { id: vm_id(n) }).await;
+        wait_for_state(scheduler, vm_id(n), "running").await;
+    }
+    for (node, n) in nodes.iter().zip(1..) {
+        assert_eq!(node.look(|machine| machine.awaited.clone()), [vm_id(n)]);
+        eventually("both neighbours and their ports", || {
+            let count = |machine: &mut super::node::Machine| {
+                (machine.directory.neighbours.len(), machine.directory.ports.len())
+            };
+            (node.look(count) == (2, 2)).then_some(())
+        })
+        .await;
     }
 }

@@ -3,6 +3,7 @@
 mod availability;
 mod cell;
 mod life;
+mod moving;
 mod node;
 mod places;
 mod pressure;

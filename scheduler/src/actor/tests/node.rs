@@ -3,6 +3,7 @@
 
 use super::cell::TestCell;
 use berth_model::container::Exit;
+use berth_model::network::Directory;
 use berth_model::report::{Fact, Report};
 use berth_model::session::{FromNode, FromScheduler, MESSAGE_MAX, PROTOCOL_MAX, PROTOCOL_MIN};
 use berth_model::{
@@ -23,8 +24,11 @@ use tokio::task::JoinHandle;
 #[derive(Default)]
 pub(super) struct Machine {
     pub assignment: Assignment,
+    pub directory: Directory,
     /// What ever ran here: a run that is in it twice was started twice.
     pub runs: Vec<(ContainerId, Epoch)>,
+    /// Those that others on their networks knew of when the order to run them came.
+    pub awaited: Vec<ContainerId>,
     ended: BTreeSet<(ContainerId, Epoch)>,
     unkept: BTreeMap<u64, Fact>,
     last_fact: u64,
@@ -124,13 +128,17 @@ impl Machine {
             match order.want {
                 Want::Run(_) | Want::Pause(_) | Want::Stop { .. } if !self.runs.contains(&run) => {
                     self.runs.push(run);
+                    let others = self.directory.neighbours.values();
+                    if others.map(|neighbour| neighbour.container).any(|one| one == container) {
+                        self.awaited.push(container);
+                    }
                     let (epoch, started_at) = (order.epoch, Timestamp(1));
                     self.say(Fact::VmStarted { container, epoch, started_at });
                     if let Some(code) = self.exit_code {
                         self.end(run, code);
                     }
                 }
-                Want::Run(_) | Want::Pause(_) => {}
+                Want::Run(_) | Want::Pause(_) | Want::Send { .. } | Want::Receive { .. } => {}
                 Want::Stop { order, .. } => self.end(run, 128 + i32::from(order.signal)),
                 Want::Discard => {
                     if self.runs.contains(&run) {
@@ -229,7 +237,15 @@ impl Session {
                         None
                     }
                     Some(FromScheduler::Assignment(update)) => Some(machine.take(&update)),
-                    Some(FromScheduler::Heard { .. } | FromScheduler::Schedulers(_)) => None,
+                    Some(
+                        FromScheduler::Heard { .. }
+                        | FromScheduler::Schedulers(_)
+                        | FromScheduler::Watch(_),
+                    ) => None,
+                    Some(FromScheduler::Directory(update)) => {
+                        machine.directory.update(*update);
+                        None
+                    }
                     Some(FromScheduler::ReportKept { last }) => {
                         machine.unkept.retain(|number, _| *number > last);
                         None

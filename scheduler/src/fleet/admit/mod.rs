@@ -40,6 +40,8 @@ pub struct Wish<'a> {
     /// The NUMA nodes that were chosen; `None` asks whether any would do.
     pub numa: Option<NumaNodes>,
     pub load: Load,
+    /// It was lost with a host: what its cluster keeps was kept for it.
+    pub recovers: bool,
 }
 
 /// Where the delta disk is, or is to be.
@@ -89,6 +91,7 @@ impl<'a> Wish<'a> {
             disks: Disks::Anywhere,
             numa: None,
             load: Load::Ever,
+            recovers: false,
         }
     }
 
@@ -297,6 +300,7 @@ fn admission(fleet: &Fleet, host: &Host, wish: &Wish<'_>) -> Result<(), Refusal>
         }
         Admission::Percentage { cpu, memory } => match wish.load {
             Load::Ever => Ok(()),
+            Load::Now if wish.recovers => Ok(()),
             Load::Now => fleet.kept_share(host, wish, *cpu, *memory),
         },
     }

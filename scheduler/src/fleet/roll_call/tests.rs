@@ -3,7 +3,8 @@
 use super::super::testing::*;
 use super::*;
 use berth_model::VolumeState;
-use berth_model::command::{Decision, NewVolume};
+use berth_model::command::{Decision, NewNetwork, NewVolume};
+use berth_model::network::DEFAULT_NETWORK;
 use berth_model::report::Fact;
 
 const AGAIN: Incarnation = Incarnation(1_700_000_000);
@@ -227,6 +228,63 @@ fn volumes_of_a_run_that_was_forgotten_come_back_with_it() {
     // One that the backup holds as never started may have been since.
     cell.apply(CommandBody::RemoveVolume { id: volume_id(8), keep: false }).unwrap();
     assert_eq!(cell.fleet.volume(volume_id(8)).unwrap().state, VolumeState::Removing);
+}
+
+/// Of two with one address or port, the one that the cell remembers keeps it.
+#[test]
+fn networks_of_a_run_that_was_forgotten_come_back_with_it() {
+    let mut cell = Cell::with_networks(1);
+    let (fleet, index, time) = (cell.fleet.clone(), cell.index, cell.time);
+    let mut backup = Cell { fleet, index, time, log: Vec::new() };
+    backup.create_spec(8, 100, attached(vec![nic(1)], vec![port(80, 80)]));
+    backup.run(8, 1);
+    cell.create_network(new_network(3)).unwrap();
+    cell.create_spec(7, 100, attached(vec![nic(1), nic(3)], vec![port(80, 81)]));
+    let epoch = cell.run(7, 1);
+    let found = seven(&cell, epoch);
+
+    let mut cell = restored(backup);
+    cell.observe(1, found);
+    assert_eq!(cell.fleet.network(network_id(3)).unwrap().name, "net-3");
+    let kept = cell.attachments(7);
+    let addresses: Vec<String> = kept.nics.iter().map(|nic| nic.address.to_string()).collect();
+    assert_eq!((addresses, kept.ports[0].taken), (vec!["10.1.0.3".into(), "10.3.0.2".into()], 81));
+}
+
+/// Else container VMs of the system's endpoint would look for their own and find that.
+#[test]
+fn the_default_network_of_an_orphan_is_not_that_of_the_system() {
+    let mut cell = Cell::with_networks(1);
+    let (fleet, index, time) = (cell.fleet.clone(), cell.index, cell.time);
+    let backup = Cell { fleet, index, time, log: Vec::new() };
+    let name = DEFAULT_NETWORK.to_owned();
+    cell.create_network(NewNetwork { name, ..new_network(3) }).unwrap();
+    cell.create_spec(7, 100, attached(vec![nic(3)], Vec::new()));
+    let epoch = cell.run(7, 1);
+    let Fact::VmFound(mut orphan) = seven(&cell, epoch) else { panic!("a run") };
+    orphan.run.endpoint = EndpointId::from_bytes([99; 16]);
+
+    let mut cell = restored(backup);
+    cell.observe(1, Fact::VmFound(orphan));
+    let network = cell.fleet.network(network_id(3)).unwrap();
+    assert_eq!((network.meta.endpoint, network.is_default()), (EndpointId::SYSTEM, false));
+    assert_eq!(cell.attachments(7).nics.len(), 1);
+}
+
+/// The cell remembers the run, and not that it came to another network since.
+#[test]
+fn what_runs_stays_on_networks_that_it_came_to_after_the_backup() {
+    let mut cell = Cell::with_networks(1);
+    cell.create_spec(7, 100, attached(vec![nic(1)], Vec::new()));
+    let epoch = cell.run(7, 1);
+    let (fleet, index, time) = (cell.fleet.clone(), cell.index, cell.time);
+    let backup = Cell { fleet, index, time, log: Vec::new() };
+    let nic = Box::new(nic(2));
+    cell.apply(CommandBody::ConnectContainer { id: vm_id(7), nic }).unwrap();
+    let found = seven(&cell, epoch);
+    let mut cell = restored(backup);
+    cell.observe(1, found);
+    assert_eq!(cell.attachments(7).nics.len(), 2);
 }
 
 #[test]

@@ -87,7 +87,7 @@ impl Fleet {
             let who = Placed::ContainerVm(vm.id);
             all.extend(self.stands(who, spoken, host, datastores));
         }
-        for held in self.reservations().filter(|held| theirs(held.meta.endpoint)) {
+        for held in self.reservations_of(rule.meta.endpoint) {
             let Some(spoken) = Spoken::of(rule, &held.wish.labels) else { continue };
             let (host, datastores) = (Some(held.place.host), datastores_of(&held.place));
             all.extend(self.stands(Placed::Reservation(held.id), spoken, host, datastores));

@@ -1,11 +1,14 @@
 //! Version 5 of the snapshot, frozen once it is released: version 4, and behind it what container VMs have
-//! besides, then volumes.
+//! besides, then volumes and networks.
 
 use super::super::Fleet;
+use super::super::availability::{Availability, Kept};
 use super::super::format::FormatError;
+use super::super::migrations::StoredMigrations;
 use super::v4;
 use berth_model::{
-    ContainerId, DatastoreId, EndpointId, Timestamp, Volume, VolumeSchedule, VolumeStore,
+    ContainerId, DatastoreId, EndpointId, HostId, Network, Timestamp, Volume, VolumeSchedule,
+    VolumeStore,
 };
 use berth_wire::codec;
 use serde::{Deserialize, Serialize};
@@ -19,6 +22,7 @@ struct Besides {
     container: ContainerId,
     comes_back: bool,
     ended_before: Option<Timestamp>,
+    failed_on: Box<[(HostId, u32)]>,
 }
 
 /// Each list in the order of its ids.
@@ -31,6 +35,9 @@ struct Storage {
     shut: Vec<DatastoreId>,
     /// Under their names.
     schedules: Vec<(EndpointId, String, Arc<VolumeSchedule>)>,
+    networks: Vec<Arc<Network>>,
+    availability: Kept,
+    migrations: StoredMigrations,
 }
 
 impl Storage {
@@ -47,6 +54,9 @@ impl Storage {
             stores: stores.collect(),
             shut: shut.map(|datastore| datastore.id).collect(),
             schedules: schedules.collect(),
+            networks: fleet.networks.values().cloned().collect(),
+            availability: fleet.availability.for_snapshot(),
+            migrations: fleet.migrations.stored(),
         }
     }
 
@@ -57,6 +67,9 @@ impl Storage {
         let schedules = self.schedules.into_iter();
         fleet.volume_schedules =
             schedules.map(|(owner, name, schedule)| ((owner, name), schedule)).collect();
+        fleet.networks = self.networks.into_iter().map(|network| (network.id, network)).collect();
+        fleet.availability = Availability::from_snapshot(self.availability);
+        fleet.migrations = self.migrations.into();
         for id in self.shut {
             let datastore = fleet.datastores.get_mut(&id).ok_or_else(|| {
                 FormatError::Contradiction(format!("{id} is in maintenance and is not there"))
@@ -68,11 +81,14 @@ impl Storage {
 }
 
 pub(super) fn encode(fleet: &Fleet) -> Vec<u8> {
-    let vms = fleet.containers().filter(|vm| vm.comes_back || vm.ended_before.is_some());
+    let vms = fleet
+        .containers()
+        .filter(|vm| vm.comes_back || vm.ended_before.is_some() || !vm.failed_on.is_empty());
     let besides = vms.map(|vm| Besides {
         container: vm.id,
         comes_back: vm.comes_back,
         ended_before: vm.ended_before,
+        failed_on: vm.failed_on.clone(),
     });
     let besides: Vec<Besides> = besides.collect();
     let mut payload = v4::encode(fleet);
@@ -85,13 +101,14 @@ pub(super) fn decode(payload: &[u8]) -> Result<Fleet, FormatError> {
     let (read, besides, storage): (v4::Read, Vec<Besides>, Storage) =
         codec::decode(payload, payload.len())?;
     let mut fleet = v4::fleet_of(read)?;
-    for Besides { container, comes_back, ended_before } in besides {
+    for Besides { container, comes_back, ended_before, failed_on } in besides {
         let vm = fleet.containers.get_mut(&container).ok_or_else(|| {
             FormatError::Contradiction(format!("container VM {container} ran and is not there"))
         })?;
         let vm = Arc::make_mut(vm);
         vm.comes_back = comes_back;
         vm.ended_before = ended_before;
+        vm.failed_on = failed_on;
     }
     storage.enter(&mut fleet)?;
     Ok(fleet)

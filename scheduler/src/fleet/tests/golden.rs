@@ -7,9 +7,10 @@ use super::super::{Fleet, format::FormatError, hash};
 use super::revocations::revoke;
 use super::tokens::{create, new_token, token_id};
 use berth_model::certificate::{Certificate, Holder};
+use berth_model::cluster::ClusterPolicy;
 use berth_model::command::{
-    Bootstrap, Command, CommandBody, Decision, NewImage, NewToken, NewVolume, PlaceItem, Planned,
-    Principal, RemovedImage, Reserve, ReserveItem,
+    Bootstrap, Command, CommandBody, ContainerUpdate, Decision, NewImage, NewToken, NewVolume,
+    PlaceItem, Planned, Principal, RemovedImage, Reserve, ReserveItem,
 };
 use berth_model::container::StopOrder;
 use berth_model::endpoint::EndpointDefaults;
@@ -346,12 +347,78 @@ fn commands_of_level_2() {
                 "0101040056671ac6021001010101010101010101010101010101100303030303030303030303030303030300000000351064646464646464646464646464646464"
             ],
         ),
+        (
+            CommandBody::CreateNetwork(Box::new(new_network(5))),
+            expect![
+                "010104000ef0b4f502100101010101010101010101010101010110030303030303030303030303030303030000000036200505050505050505050505050505050505050505050505050505050505050505056e65742d35010a0500001d00000000fb78050000040000"
+            ],
+        ),
+        (
+            CommandBody::RemoveNetwork { id: network_id(5) },
+            expect![
+                "01010400b20ad08402100101010101010101010101010101010110030303030303030303030303030303030000000037200505050505050505050505050505050505050505050505050505050505050505"
+            ],
+        ),
+        (
+            CommandBody::ConnectContainer { id: vm_id(5), nic: Box::new(nic(5)) },
+            expect![
+                "0101040073d6930b0210010101010101010101010101010101011003030303030303030303030303030303000000003820050505050505050505050505050505050505050505050505050505050505050520050505050505050505050505050505050505050505050505050505050505050500000000000000000000000000000000000000"
+            ],
+        ),
+        (
+            CommandBody::DisconnectContainer { id: vm_id(5), network: network_id(5) },
+            expect![
+                "010104001900d23602100101010101010101010101010101010110030303030303030303030303030303030000000039200505050505050505050505050505050505050505050505050505050505050505200505050505050505050505050505050505050505050505050505050505050505"
+            ],
+        ),
+        (
+            CommandBody::SetUpCluster {
+                cluster: CLUSTER,
+                policy: ClusterPolicy::default(),
+                ports_where_it_runs: true,
+            },
+            expect![
+                "01010400a42b00e70210010101010101010101010101010101011003030303030303030303030303030303000000003a100101010101010101010101010101010101fba00ffbe803fbd0070000000000074e6568616c656d01"
+            ],
+        ),
+        (
+            CommandBody::SetUpContainer {
+                id: vm_id(5),
+                update: Box::new(ContainerUpdate { cpu_shares: Some(1), ..Default::default() }),
+                docker_request: "{}".to_owned(),
+            },
+            expect![
+                "01010400d2a43fcc0210010101010101010101010101010101011003030303030303030303030303030303000000003b2005050505050505050505050505050505050505050505050505050505050505050000000101000000027b7d"
+            ],
+        ),
     ] {
         let command = command(ENDPOINT, body);
         let bytes = encode_command(&command);
         expected.assert_eq(&hex(&bytes));
         assert_eq!(decode_command(&bytes).unwrap(), command);
     }
+}
+
+#[test]
+fn commands_about_migrations() {
+    let (host, policy) = (host_id(1), Some(berth_model::availability::ShutdownPolicy::Migrate));
+    let bodies = [
+        migrate(&[(5, 2)], berth_model::mobility::Manner::Cold),
+        CommandBody::CancelMigration { container: vm_id(5) },
+        CommandBody::DrainHost { host },
+        CommandBody::ShutDownHost { host, reboot: true, policy },
+    ];
+    let lines = bodies.map(|body| {
+        let command = command(ENDPOINT, body);
+        let bytes = encode_command(&command);
+        assert_eq!(decode_command(&bytes).unwrap(), command);
+        hex(&bytes)
+    });
+    expect![[r#"
+        0101040065cc67620210010101010101010101010101010101011003030303030303030303030303030303000000004201200505050505050505050505050505050505050505050505050505050505050505100202020202020202020202020202020201000561736b6564
+        010104000302dbee02100101010101010101010101010101010110030303030303030303030303030303030000000043200505050505050505050505050505050505050505050505050505050505050505
+        0101040034e3b356021001010101010101010101010101010101100303030303030303030303030303030300000000441001010101010101010101010101010101
+        01010400435f12e5021001010101010101010101010101010101100303030303030303030303030303030300000000451001010101010101010101010101010101010103"#]].assert_eq(&lines.join("\n"));
 }
 
 /// Long, so only its hash is kept here; `a_snapshot_gives_back_the_fleet` reads it.
@@ -390,9 +457,9 @@ fn snapshot_version_5() {
     let bytes = cell.fleet.encode();
     assert_eq!(bytes[2..4], [5, 0]);
     expect![
-        "012001010101010101010101010101010101010101010101010101010101010101010101fc4a420f0000000000"
+        "012001010101010101010101010101010101010101010101010101010101010101010101fc4a420f00000000000000000000000000000000000000"
     ]
-    .assert_eq(&hex(&bytes[bytes.len() - 45..]));
+    .assert_eq(&hex(&bytes[bytes.len() - 59..]));
     let decoded = Fleet::decode(&bytes).unwrap();
     assert_eq!(decoded.container(vm_id(1)), cell.fleet.container(vm_id(1)));
     assert_eq!(decoded.encode(), bytes);

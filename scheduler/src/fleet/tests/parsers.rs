@@ -103,9 +103,11 @@ fn what_a_node_says() {
                 CommandBody::HostSeen { host, facts }
             }
             FromNode::Report(report) => CommandBody::Observe { host, facts: report.facts },
-            FromNode::Heartbeat { .. } | FromNode::Obeyed { .. } | FromNode::WholeWanted { .. } => {
-                return Ok(());
-            }
+            FromNode::Heartbeat { .. }
+            | FromNode::Obeyed { .. }
+            | FromNode::WholeWanted { .. }
+            | FromNode::Sightings(_)
+            | FromNode::Usage(_) => return Ok(()),
         };
         let mut fleet = cell.fleet.clone();
         // An answer, whatever it is.

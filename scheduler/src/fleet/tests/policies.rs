@@ -141,6 +141,33 @@ fn an_endpoint_may_want_that_the_machines_of_its_containers_boot_by_themselves()
 }
 
 #[test]
+fn a_cluster_says_which_hosts_serve_published_ports() {
+    let mut cell = Cell::shared(1);
+    let set_up = |cell: &Cell, ports_where_it_runs| CommandBody::SetUpCluster {
+        cluster: CLUSTER,
+        policy: policy(cell),
+        ports_where_it_runs,
+    };
+    let command = set_up(&cell, true);
+    assert!(matches!(cell.apply(command), Err(Rejection::LevelTooLow { .. })));
+    cell.raise_level(FeatureLevel::NETWORKS);
+    let where_it_runs =
+        |cell: &Cell| cell.fleet.cluster(CLUSTER).unwrap().serves_ports_where_it_runs();
+    for (wanted, change) in [
+        (false, Change::Nothing),
+        (true, Change::PolicySet { cluster: CLUSTER }),
+        (true, Change::Nothing),
+    ] {
+        let command = set_up(&cell, wanted);
+        assert_eq!(cell.apply(command), Ok(change));
+        assert_eq!(where_it_runs(&cell), wanted);
+    }
+    let packed = ClusterPolicy { strategy: berth_model::Strategy::Pack, ..policy(&cell) };
+    set(&mut cell, packed).unwrap();
+    assert!(where_it_runs(&cell), "an older client says nothing of it");
+}
+
+#[test]
 fn what_is_in_use_is_not_removed() {
     let mut cell = Cell::shared(1);
     cell.run(1, 1);

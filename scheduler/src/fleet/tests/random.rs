@@ -10,7 +10,7 @@ use berth_model::change::Change;
 use berth_model::command::{CommandBody, Decision, PlaceItem, Planned};
 use berth_model::event::What;
 use berth_model::{ContainerId, EndpointId, FeatureLevel, Timestamp};
-use drawing::{aimed, step};
+use drawing::{aimed, numbered, step};
 use proptest::prelude::*;
 
 /// How many things a command places or ends; `None` for one that places nothing.
@@ -52,7 +52,7 @@ proptest! {
             let before = essence(&one, index, time);
             let untouched = one.clone();
             let placed = placed_items(&command.body);
-            let command = aimed(&one, command);
+            let command = numbered(&one, aimed(&one, command));
             let answer = one.apply(index, time, command.clone());
             prop_assert_eq!(&answer, &two.apply(index, time, command));
             prop_assert_eq!(one.check_invariants(), Ok(()));

@@ -13,7 +13,7 @@ use crate::placement::score::{DatastoreScore, worse};
 use crate::placement::{Ask, Delta, Load, datastore, scan};
 use berth_model::host::NumaNodes;
 use berth_model::reservation::Place;
-use berth_model::{Bytes, DatastoreId, RuleKind, Scope};
+use berth_model::{Bytes, DatastoreId, HostId, RuleKind, Scope};
 use std::cmp::Reverse;
 
 /// Fewer hosts than this are asked one by one: no class is made for what only they could take.
@@ -29,6 +29,16 @@ impl Mirror {
         let matched = self.matched(ask);
         let (leaf, class) = self.best(ask, &matched)?;
         self.place(ask, &matched, leaf, class)
+    }
+
+    /// The same among some hosts, by a plain scan: for what is seldom asked.
+    pub fn decide_among(
+        &mut self,
+        ask: &Ask<'_>,
+        wanted: impl Fn(HostId) -> bool,
+    ) -> Option<Place> {
+        self.refresh();
+        scan::decide_among(&self.foreseen(), &self.guides, ask, wanted)
     }
 
     /// The datastore for the delta of one that is to be created.
@@ -66,7 +76,7 @@ impl Mirror {
                 self.views.ensure(spoken, &self.fleet, &self.dense.layout, &self.tickets);
             }
         }
-        let keeps = ask.load == Load::Now && !self.keeping.is_empty();
+        let keeps = ask.is_under_admission() && !self.keeping.is_empty();
         let sorts = Shape::sorts(ask, matched);
         if !keeps && !sorts {
             return self.search(ask, matched, few, class, Done);

@@ -8,7 +8,7 @@ use super::tickets::{Taken, Tickets};
 use crate::fleet::{Fleet, HostLoad};
 use crate::packing::Guide;
 use crate::placement::Guides;
-use crate::placement::score::{Fill, Rank};
+use crate::placement::score::{DatastoreScore, Fill, Rank};
 use berth_model::cluster::{Admission, ClusterPolicy, Strategy};
 use berth_model::{
     Bytes, Cluster, ClusterId, Datastore, DatastoreId, Held, Host, HostFacts, NumaNodes, Permille,
@@ -76,6 +76,7 @@ pub struct Store {
     taken: Bytes,
     /// Leaves of the hosts that reach it.
     pub leaves: Box<[u32]>,
+    pub shared: bool,
 }
 
 impl Store {
@@ -235,6 +236,7 @@ impl Dense {
             modified: datastore.meta.modified,
             taken: Bytes::ZERO,
             leaves: leaves.collect(),
+            shared: DatastoreScore::is_shared(fleet, datastore),
         }
     }
 

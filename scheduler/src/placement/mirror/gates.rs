@@ -15,7 +15,7 @@ impl Mirror {
     pub(super) fn gates(&self, ask: &Ask<'_>) -> Option<Vec<Option<Bytes>>> {
         let quota = self.quota_left(ask)?;
         let pinned = ask.demand.cluster;
-        let keeps = ask.load == Load::Now
+        let keeps = ask.is_under_admission()
             && self.dense.policies.iter().any(|policy| kept(&policy.admission).is_some());
         if quota == Bytes(u64::MAX) && pinned.is_none() && !keeps {
             return Some(Vec::new());

@@ -107,7 +107,7 @@ impl Mirror {
     }
 
     /// The rules that speak of a request.
-    fn matched(&mut self, ask: &Ask<'_>) -> Arc<Matched> {
+    pub fn matched(&mut self, ask: &Ask<'_>) -> Arc<Matched> {
         let (endpoint, labels, matched) = &self.matched;
         if *endpoint == ask.endpoint && labels == ask.labels {
             return Arc::clone(matched);

@@ -91,7 +91,7 @@ impl StoreKeys {
         let score = DatastoreScore {
             rule_penalty: class.store_penalty(store),
             crowded: now == 0,
-            hosts: Reverse(ever),
+            hosts: Reverse(ever + u32::from(row.shared)),
             load: DatastoreScore::load(row.charged.0.saturating_add(size), row.limit.0),
             datastore: row.id,
         };

@@ -161,10 +161,8 @@ impl World {
         prop_assert_eq!(&found, &expected, "{:?}", ask);
         let matched = ask.matched(&self.ahead);
         let wish = ask.wish(&matched);
-        let mut keeping = match ask.load {
-            Load::Now => Keeping::of(&self.ahead),
-            Load::Ever => Keeping::default(),
-        };
+        let mut keeping =
+            if ask.is_under_admission() { Keeping::of(&self.ahead) } else { Keeping::default() };
         let any = self.ahead.hosts().any(|host| {
             let Some(chosen) = datastore::choose(&self.ahead, host, ask, &matched) else {
                 return false;
@@ -183,7 +181,9 @@ impl World {
         self.check(&Ask::hold(ENDPOINT, wish))?;
         self.check(&Ask::hold(OTHER_ENDPOINT, wish))?;
         let PlacementWish { demand, labels } = wish;
-        self.check(&Ask::start(ENDPOINT, demand, labels, Some(&image), store_id(100)))?;
+        let start = Ask::start(ENDPOINT, demand, labels, Some(&image), store_id(100));
+        self.check(&start)?;
+        self.check(&Ask { recovers: true, ..start })?;
         self.check(&Ask::start(ENDPOINT, demand, labels, None, store_id(101)))?;
         self.check(&Ask::run(ENDPOINT, demand, labels, Some(&image)))?;
         let create = Ask::create(ENDPOINT, demand, labels, Some(&image));

@@ -10,8 +10,10 @@ use berth_model::container::ContainerSpec;
 use berth_model::endpoint::{EndpointDefaults, Quota};
 use berth_model::explanation::Relaxation;
 use berth_model::host::NumaNode;
+use berth_model::network::NETWORKS_LABEL;
 use berth_model::rejection::QuotaKind;
 use berth_model::rule::{RuleKind, RuleSpec, Scope, Selector, Strength, Term};
+use berth_model::volume::KNOWN;
 use berth_model::{
     Bytes, Demand, DiskDemand, EndpointId, Filter, HostId, MilliCpus, Permille, Resources, RuleId,
 };
@@ -127,6 +129,9 @@ fn wishes_about_the_host_are_given_up_one_by_one() {
     let labelled = Demand { host_labels: label, ..sized(1, 1) };
     let expected = Relaxation::WithoutLabel { name: "disk".to_owned() };
     assert_eq!(relaxation(&cell, &labelled), Some(expected));
+    let label = BTreeMap::from([(NETWORKS_LABEL.to_owned(), KNOWN.to_owned())]);
+    let attached = Demand { host_labels: label, ..sized(1, 1) };
+    assert_eq!(relaxation(&cell, &attached), None, "nobody asked for the label");
     let bound = Demand { numa: Some(1), ..sized(1, 1) };
     assert_eq!(relaxation(&cell, &bound), Some(Relaxation::AnyNuma));
     let gpus = Demand { resources: BTreeMap::from([("gpu".to_owned(), 2)]), ..sized(1, 1) };

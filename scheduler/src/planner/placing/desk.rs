@@ -4,6 +4,7 @@ use super::commands::{Batch, Builder, Proposal};
 use super::confirming::Confirming;
 use super::explaining::Explaining;
 use super::job::{Attempt, Class, Job, Order, Unit};
+use super::limits::Limits;
 use super::request::{PlaceAnswer, PlaceMode, PlaceTrouble, Placed, Wanted};
 use super::slab::{Key, Slab};
 use crate::fleet::Fleet;
@@ -14,52 +15,6 @@ use crate::planner::parked::Parked;
 use berth_model::{EndpointId, Explanation, Rejection, Timestamp};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-
-/// Bounds of a desk.
-#[derive(Clone, Copy, Debug)]
-pub struct Limits {
-    /// Speaks for commands of several clients.
-    pub replica: u64,
-    /// Names this desk among all planners of the cell.
-    pub planner: u64,
-    /// Decisions of one turn.
-    pub turn_items: usize,
-    /// Items of one command.
-    pub batch_items: usize,
-    /// Bytes at which a command is full; a gang may need more, up to `command_bytes`.
-    pub batch_bytes: usize,
-    pub command_bytes: usize,
-    /// Commands under way.
-    pub batches: usize,
-    /// Of these, so many go whatever they hold.
-    pub small_batches: usize,
-    /// Longest time for which a place may be held, in milliseconds.
-    pub max_hold_ms: Option<u64>,
-    /// Whether the fleets may be older than the cell, so that a refusal has to be confirmed.
-    pub confirms: bool,
-}
-
-impl Limits {
-    /// For a log whose commands hold `command_bytes` at most.
-    pub fn new(replica: u64, command_bytes: usize, max_hold_ms: Option<u64>) -> Self {
-        // What an entry of the log holds beside other commands.
-        const ENTRY_BYTES: usize = 224 << 10;
-        // Envelope and command around the items.
-        let command_bytes = command_bytes.saturating_sub(1 << 10);
-        Self {
-            replica,
-            planner: replica,
-            turn_items: 4096,
-            batch_items: 2048,
-            batch_bytes: command_bytes.min(ENTRY_BYTES),
-            command_bytes,
-            batches: 16,
-            small_batches: 2,
-            max_hold_ms,
-            confirms: false,
-        }
-    }
-}
 
 /// What time it is.
 #[derive(Clone, Copy, Debug)]
@@ -103,7 +58,7 @@ pub struct Desk<R> {
     pub(super) parked: Parked<Class, Order, Attempt>,
     pub(super) hopes: Hopes,
     /// When a job's wait or time ends.
-    deadlines: BTreeSet<(u64, Key)>,
+    pub(super) deadlines: BTreeSet<(u64, Key)>,
     pub(super) batches: BTreeMap<u64, Batch>,
     pub(super) next_batch: u64,
     pub(super) paused_until: u64,
@@ -297,45 +252,6 @@ impl<R> Desk<R> {
         }
     }
 
-    /// Waits that are over become refusals, and jobs whose time is up are given up.
-    fn end_waits(&mut self, now: Now) {
-        while let Some((end, key)) = self.deadlines.first().copied().filter(|(at, _)| *at <= now.ms)
-        {
-            self.deadlines.remove(&(end, key));
-            let Some(job) = self.jobs.get(key) else { continue };
-            if job.deadline <= now.ms {
-                self.give_up(key);
-                continue;
-            }
-            self.deadlines.insert((job.deadline, key));
-            for attempt in self.unpark(key) {
-                self.refuse(attempt);
-            }
-        }
-    }
-
-    /// What was refused while others were under way is decided again once these are settled.
-    fn settle_doubts(&mut self) {
-        let oldest = self.batches.keys().next().copied().unwrap_or(u64::MAX);
-        let ready: Vec<Attempt> = self
-            .doubtful
-            .extract_if(.., |(before, _)| *before <= oldest)
-            .map(|(_, attempt)| attempt)
-            .collect();
-        for attempt in ready {
-            self.queue(Attempt { refusals: attempt.refusals + 1, ..attempt });
-        }
-    }
-
-    fn hope(&mut self) {
-        if self.parked.is_empty() {
-            return;
-        }
-        for (_, attempt) in self.parked.hopeful(&self.hopes) {
-            self.queue(Attempt { first_of_class: true, refusals: 0, ..attempt });
-        }
-    }
-
     /// Few commands that hold much cost far less than many that hold little: each is replicated,
     /// synced and applied by itself. So beyond the first few under way, the next one waits until it
     /// holds as much as they do together. Nobody waits longer than for what is under way.
@@ -389,23 +305,6 @@ impl<R> Desk<R> {
             }
         };
         self.queue.push(priority, endpoint, (job.arrival, position), attempt);
-    }
-
-    /// Takes what is parked of one job out.
-    fn unpark(&mut self, key: Key) -> Vec<Attempt> {
-        let Some(job) = self.jobs.get(key) else { return Vec::new() };
-        let arrival = job.arrival;
-        if job.is_whole() {
-            return self.parked.remove(&Class::Whole(key), &(arrival, 0)).into_iter().collect();
-        }
-        let mut found = Vec::new();
-        for (position, item) in (0..).zip(&job.wanted.items) {
-            if job.is_open(position) {
-                let class = super::decide::class_of(job, item);
-                found.extend(self.parked.remove(&class, &(arrival, position)));
-            }
-        }
-        found
     }
 
     pub(super) fn answer_item(

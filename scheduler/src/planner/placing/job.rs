@@ -224,6 +224,13 @@ pub(super) fn may_differ(rejection: &Rejection) -> bool {
         | Rejection::ReplicaShows { .. }
         | Rejection::NoSuchVolume(_)
         | Rejection::VolumeHeld { .. }
-        | Rejection::VolumeBusy { .. } => false,
+        | Rejection::VolumeBusy { .. }
+        | Rejection::NoSuchNetwork(_)
+        | Rejection::SubnetTaken { .. }
+        | Rejection::AddressTaken { .. }
+        | Rejection::NetworkFull { .. }
+        | Rejection::Immovable { .. }
+        | Rejection::Migrating { .. }
+        | Rejection::PortTaken { .. } => false,
     }
 }

@@ -23,12 +23,15 @@ mod decide;
 mod desk;
 mod explaining;
 mod job;
+mod limits;
 mod request;
 mod slab;
 #[cfg(test)]
 mod tests;
+mod waiting;
 
 pub use commands::{Outcome, Proposal};
-pub use desk::{Counts, Desk, Done, Limits, Now};
+pub use desk::{Counts, Desk, Done, Now};
 pub use explaining::{ExplainTask, Explained};
+pub use limits::Limits;
 pub use request::{PlaceAnswer, PlaceMode, PlaceTrouble, PlaceWish, Placed, Wanted};

@@ -4,7 +4,7 @@
 use super::Step;
 use berth_model::command::Principal;
 use berth_model::report::Fact;
-use berth_model::{Command, CommandBody, ContainerId, EndpointId, Epoch, RequestId};
+use berth_model::{Command, CommandBody, ContainerId, ContainerVm, EndpointId, Epoch, RequestId};
 use berth_scheduler::Fleet;
 
 pub fn check(step: &Step<'_>) -> Option<String> {
@@ -12,14 +12,18 @@ pub fn check(step: &Step<'_>) -> Option<String> {
     let unexplained = |before: &Fleet| {
         let mut changed = step.after.containers_changed(before).map(|(id, _)| id);
         changed.find(|id| {
-            let epoch = before.container(*id).map(|vm| vm.epoch);
-            !facts.iter().any(|fact| speaks_of(fact, *id, epoch))
+            let vm = before.container(*id);
+            let takes_its_address = |fact| vm.is_some_and(|vm| takes_idle_address(fact, vm));
+            let epoch = vm.map(|vm| vm.epoch);
+            !facts.iter().any(|fact| speaks_of(fact, *id, epoch) || takes_its_address(fact))
         })
     };
     // Seldom is there anything to explain by time.
     unexplained(step.before)?;
     let id = unexplained(&aged(step))?;
-    Some(format!("container VM {} was changed by another run's end", id.short()))
+    let (was, is) = (step.before.container(id), step.after.container(id));
+    let [was, is] = [was, is].map(|vm| vm.map(|vm| (vm.epoch, &vm.state, vm.restarts)));
+    Some(format!("container VM {} was changed from {was:?} to {is:?} by {facts:?}", id.short()))
 }
 
 /// The state before, and what time made of it until the command came.
@@ -40,12 +44,24 @@ fn aged(step: &Step<'_>) -> Fleet {
     fleet
 }
 
+/// A server of the building may give another the address of one that is down.
+fn takes_idle_address(fact: &Fact, vm: &ContainerVm) -> bool {
+    let Fact::NicLeased { network, address, .. } = fact else { return false };
+    let mut nics = vm.spec.network.attachments().into_iter().flat_map(|own| &own.nics);
+    vm.state.charged().is_none()
+        && nics.any(|nic| (nic.network, nic.address) == (*network, *address))
+}
+
 fn speaks_of(fact: &Fact, id: ContainerId, held: Option<Epoch>) -> bool {
     match fact {
         Fact::VmStarted { container, epoch, .. }
         | Fact::VmExited { container, epoch, .. }
-        | Fact::VmStartFailed { container, epoch, .. } => *container == id && Some(*epoch) == held,
-        Fact::Discarded { container } => *container == id,
+        | Fact::VmStartFailed { container, epoch, .. }
+        | Fact::NicLeased { container, epoch, .. } => *container == id && Some(*epoch) == held,
+        Fact::Discarded { container }
+        | Fact::VmMoved { container, .. }
+        | Fact::VmMoving { container, .. }
+        | Fact::VmStayed { container, .. } => *container == id,
         Fact::VmFound(found) => found.container == id && Some(found.epoch) == held,
         Fact::RollAnswered | Fact::VmChecked { .. } | Fact::ExecEnded { .. } => false,
     }

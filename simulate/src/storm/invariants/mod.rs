@@ -4,16 +4,17 @@
 //! What concerns several replicas is held by `witness`, what concerns running container VMs by
 //! `hosts`, disks of volumes by `datastore`, and what clients were told by `clients`.
 
-mod capacity;
+pub(super) mod capacity;
 mod epochs;
 mod events;
 mod group;
 mod keys;
+mod networks;
 mod once;
 mod quotas;
 mod rules;
 mod sums;
-mod volumes;
+pub(super) mod volumes;
 mod witnesses;
 
 pub use group::Group;
@@ -37,6 +38,7 @@ pub struct Step<'a> {
 #[derive(Default)]
 pub struct Memory {
     keys: keys::Memory,
+    networks: networks::Memory,
     once: once::Memory,
 }
 
@@ -50,6 +52,7 @@ pub fn check(step: &Step<'_>, memory: &mut Memory) -> Option<String> {
         .or_else(|| quotas::check(step))
         .or_else(|| rules::check(step))
         .or_else(|| volumes::check(step))
+        .or_else(|| networks::check(step, &mut memory.networks))
         .or_else(|| events::check(step))
         .or_else(|| sums::check(step))
 }

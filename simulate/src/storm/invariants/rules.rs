@@ -37,7 +37,7 @@ fn standing(fleet: &Fleet) -> Vec<Standing<'_>> {
         let (host, _) = vm.state.charged()?;
         Some((Placed::ContainerVm(vm.id), host, vm.labels()))
     });
-    let held = fleet.reservations();
+    let held = fleet.reservations().filter(|held| !held.is_for_migration());
     let held = held.map(|held| (Placed::Reservation(held.id), held.place.host, &held.wish.labels));
     vms.chain(held).collect()
 }

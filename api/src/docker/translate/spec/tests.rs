@@ -106,6 +106,18 @@ fn everything_else_comes_from_the_image_unless_the_client_says_it() {
 }
 
 #[test]
+fn a_delta_disk_is_as_large_as_the_endpoint_says_unless_the_client_says_it() {
+    let defaults = EndpointDefaults { disk: Bytes::gib(3), ..EndpointDefaults::default() };
+    let (id, image) = (ContainerId::from_bytes([7; 32]), image(ImageConfig::default()));
+    for (disk, gib) in [(None, 3), (Some(DiskSize(Bytes::gib(5))), 5)] {
+        let wanted = Wanted { command: words("c"), disk, ..Wanted::default() };
+        let done =
+            merge(id, wanted, &image, "busybox", &defaults, Within::default(), String::new());
+        assert_eq!(done.unwrap().spec.demand.disk, Bytes::gib(gib));
+    }
+}
+
+#[test]
 fn an_image_s_volumes_are_directories_where_nothing_else_is() {
     let volume = r#"{"volume":"volume-07070707070707070707070707070707","path":"/a","read_only":false,"copy":true}"#;
     let config = ImageConfig {

@@ -1,6 +1,6 @@
 //! Where a machine is made that is nobody's yet.
 
-use super::super::process;
+use super::super::{cable, process};
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -52,6 +52,7 @@ pub fn sweep(spares: &Path) -> usize {
 }
 
 fn remove(directory: &Path) {
+    cable::discard_of(directory);
     match fs::remove_dir_all(directory) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
             let directory = directory.display();

@@ -17,7 +17,7 @@ const BEAT: Duration = Duration::from_secs(5);
 /// What failed is tried again after this.
 const RETRY: Duration = Duration::from_secs(30);
 /// Kinds of which templates are kept in memory, each some 80 MiB: the one that nobody used for longest makes way.
-const KINDS_MAX: usize = 8;
+pub const KINDS_MAX: usize = 8;
 
 /// All there is of one kind.
 #[derive(Debug)]

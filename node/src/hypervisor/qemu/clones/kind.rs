@@ -1,8 +1,9 @@
 //! What machines must have in common to start from one template, and what has to boot by itself. Pure.
 
-use super::super::command_line::has_network;
+use super::super::command_line::Uplink;
 use crate::hypervisor::LaunchPlan;
 use berth_model::Bytes;
+use berth_model::availability::witness::MachineKind;
 use berth_model::container::{BOOT_LABEL, COLD_BOOT};
 use serde::{Deserialize, Serialize};
 
@@ -13,11 +14,11 @@ pub struct Kind {
     pub memory: Bytes,
     /// As QEMU names it.
     pub cpu_model: String,
-    pub network: bool,
+    pub network: Uplink,
 }
 
-/// A clone holds what memory it ever took until it ends: QEMU can only give back what lies in no file, see
-/// `Words::balloon`. A larger machine boots, and gives back what its guest frees.
+/// A page that any clone touches is given to its template first, which keeps it: in the end a template takes as
+/// much of its host as one of its machines has. Larger machines boot.
 const MEMORY_MAX: Bytes = Bytes::gib(1);
 
 /// Why a machine boots by itself.
@@ -52,6 +53,16 @@ impl Cold {
 }
 
 impl Kind {
+    /// `None` if such machines boot.
+    pub fn expected(kind: &MachineKind) -> Option<Kind> {
+        (kind.memory <= MEMORY_MAX).then(|| Kind {
+            vcpus: kind.vcpus,
+            memory: kind.memory,
+            cpu_model: kind.cpu_model.clone(),
+            network: Uplink::of(&kind.network),
+        })
+    }
+
     /// Of the machine of a plan, or why it is of none.
     pub fn of(plan: &LaunchPlan) -> Result<Kind, Cold> {
         if plan.spec.labels.get(BOOT_LABEL).is_some_and(|value| value == COLD_BOOT) {
@@ -67,7 +78,7 @@ impl Kind {
             vcpus: plan.vcpus,
             memory: plan.memory,
             cpu_model: plan.cpu_model.clone(),
-            network: has_network(plan),
+            network: Uplink::of(&plan.network),
         })
     }
 }
@@ -90,7 +101,7 @@ mod tests {
             delta_size: Bytes::gib(1),
             log: "/d/log".into(),
             run_directory: "/r".into(),
-            network: spec.network,
+            network: spec.network.kind(),
             numa: numa.to_vec(),
             spec: spec.into(),
             volumes: vec![],

@@ -7,6 +7,8 @@
 //!                            template ──restore, rehearse, halt──► spares ──disks, log, go──► container VM
 //! ```
 //!
+//! A kind that a silent host ran is made ready before its first start here.
+//!
 //! | file | holds |
 //! |---|---|
 //! | `bench` | where machines are made, which end with it |
@@ -15,6 +17,7 @@
 //! | `spare` | one machine that waits, and how it becomes somebody's |
 //! | `disks` | puts something behind disks that are there already |
 //! | `rehearsal` | what it does before it waits |
+//! | `giving_back` | how memory that its guest frees returns to the host |
 //! | `stock` | how many are worth their memory; pure |
 //! | `keeper` | makes and ends them in the background |
 //!
@@ -26,6 +29,7 @@
 
 mod bench;
 mod disks;
+pub(super) mod giving_back;
 mod keeper;
 mod kind;
 mod rehearsal;
@@ -33,6 +37,7 @@ mod spare;
 mod stock;
 mod template;
 
+pub use super::command_line::Uplink;
 pub use kind::{Cold, Kind};
 pub use stock::Limits;
 
@@ -45,6 +50,7 @@ use super::{MONITOR_LIMIT, running};
 use crate::hypervisor::{LaunchError, LaunchPlan};
 use bench::Bench;
 use berth_metrics::clones::CloneMetrics;
+use berth_model::availability::witness::MachineKind;
 use keeper::Shelf;
 use rehearsal::Stage;
 use serde_json::json;
@@ -117,7 +123,7 @@ impl Clones {
         if ended > 0 {
             tracing::info!(ended, "spare machines of an earlier node were ended");
         }
-        let surroundings = template::surroundings(&machine, version);
+        let surroundings = template::surroundings(&machine, version, jail.cables.taps);
         let mut kinds = template::survey(&templates, &surroundings);
         kinds.extend(usual);
         let stage = Stage { directory: stage_directory, makers };
@@ -170,6 +176,19 @@ impl Clones {
                 Err(cold)
             }
         })
+    }
+
+    /// Makes the template and spares of a kind, unless that would take the place of one that is in use.
+    pub fn expect_kind(&self, kind: &MachineKind) {
+        let Some(kind) = Kind::expected(kind).filter(|_| self.limits.is_some()) else { return };
+        let mut shelves = self.shelves();
+        if !shelves.contains_key(&kind) && shelves.len() < keeper::KINDS_MAX {
+            tracing::info!(?kind, "machines of a silent host are expected");
+            shelves.insert(kind, Shelf::new());
+            drop(shelves);
+            self.settled.send_replace(false);
+            self.changed.notify_one();
+        }
     }
 
     /// Waits until nothing more is to be made ahead.

@@ -2,6 +2,7 @@
 //!
 //! Its disks are scratch: an image with nothing in it, and a delta of its own that is gone when this ends.
 
+use super::super::command_line::Uplink;
 use super::super::delta::{self, Makers};
 use super::super::qmp::{Command, Monitor};
 use super::super::sockets;
@@ -42,7 +43,7 @@ impl Stage {
         &self,
         run_directory: &Path,
         monitor: &Monitor,
-        network: bool,
+        network: Uplink,
     ) -> Result<(), LaunchError> {
         let base = self.base().await?;
         let own = self.directory.join("containers").join(crate::randomness::word());
@@ -100,7 +101,7 @@ async fn converse(
     run_directory: &Path,
     monitor: &Monitor,
     mut plug: Vec<Command>,
-    network: bool,
+    network: Uplink,
 ) -> io::Result<()> {
     let mut stream = sockets::connect(run_directory, sockets::AGENT).await?;
     let mut endpoint = Endpoint::host(PROTOCOL_MIN..=PROTOCOL_MAX);
@@ -144,6 +145,7 @@ async fn converse(
                 | GuestToHost::Health(_)
                 | GuestToHost::Frozen { .. }
                 | GuestToHost::VolumeFrozen { .. }
+                | GuestToHost::NicsSet { .. }
                 | GuestToHost::Exec { .. } => {}
             }
         }
@@ -151,7 +153,7 @@ async fn converse(
 }
 
 /// What a container VM is told, in the same order.
-fn score(network: bool) -> [HostToGuest; 3] {
+fn score(network: Uplink) -> [HostToGuest; 3] {
     let mut bytes = vec![0; 64];
     rand::rng().fill_bytes(&mut bytes);
     let unix_ns = crate::clock::now().0.saturating_mul(1_000_000);
@@ -162,7 +164,7 @@ fn score(network: bool) -> [HostToGuest; 3] {
     ]
 }
 
-fn spec(network: bool) -> GuestSpec {
+fn spec(network: Uplink) -> GuestSpec {
     GuestSpec {
         container: ContainerId::from_bytes([0; 32]),
         visit: false,
@@ -182,7 +184,7 @@ fn spec(network: bool) -> GuestSpec {
             ulimits: vec![],
             oom_score_adjustment: 0,
         },
-        network: network.then(|| GuestNetwork {
+        network: (network != Uplink::None).then(|| GuestNetwork {
             mac: NOBODYS_MAC,
             address: [10, 0, 2, 15].into(),
             prefix: 24,

@@ -9,21 +9,22 @@
 //! Promises: at every moment the pid file says whose it is. Whoever finds one in `spares` ends it; what is in
 //! a run directory is adopted, see `Qemu::adopt`. One that is dropped ends, see [`Bench`].
 
-use super::super::command_line::{self, CONTENTS, Memory};
+use super::super::command_line::{self, CONTENTS, Memory, Uplink};
 use super::super::confinement::{Binding, Entrance};
 use super::super::process::{self, PID_FILE, Process};
 use super::super::qmp::{Command, Monitor};
-use super::super::{delta, in_use, sockets};
+use super::super::{cable, delta, in_use, sockets};
 use super::bench::Bench;
 use super::disks::Contents;
 use super::kind::Kind;
 use super::template::Template;
-use super::{Workshop, disks};
+use super::{Workshop, disks, giving_back};
 use crate::hypervisor::{CONSOLE_FILE, LaunchError, LaunchPlan};
 use serde_json::json;
 use std::fs;
-use std::os::fd::AsRawFd as _;
+use std::os::fd::{AsRawFd as _, RawFd};
 use std::path::PathBuf;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 /// Number of the open log in the machine.
@@ -69,31 +70,14 @@ impl Workshop {
         binding: Option<&Binding>,
         purpose: Purpose,
     ) -> Result<Spare, LaunchError> {
-        let opened = template.memory().and_then(|memory| Ok((memory, template.state()?)));
-        let (memory, state) =
-            opened.map_err(LaunchError::io("open a template for", &self.spares))?;
-        let number = state.as_raw_fd();
-        let path = PathBuf::from(format!("/proc/self/fd/{}", memory.as_raw_fd()));
-        let bench = self.bench()?;
-        let node = binding.and_then(|binding| binding.numbers().first().copied());
-        let files = vec![state.into(), memory.into()];
-        let entrance = Entrance {
-            processors: binding.map(Binding::processors),
-            apart: self.jail.apart(self.machine.user_network, kind.network),
-            // What the guest writes is copied by small pages anyway; for the hypervisor's own small tables
-            // huge ones are 2 to 3 MiB of waste.
-            small_pages: true,
-            ..Entrance::default()
+        // The first machine of a template only shows under which number they open it.
+        let (spare, number) = match self.begin(kind, template, binding).await? {
+            Some(begun) => begun,
+            None => self.begin(kind, template, binding).await?.ok_or_else(|| {
+                let last_words = "it opens its template under another number each time".to_owned();
+                LaunchError::NotStarted { last_words }
+            })?,
         };
-        let started = self.spawn(&bench.path, entrance, files, |listeners| {
-            let memory = Memory::Read(&path, node);
-            let mut words =
-                command_line::words_of_kind(&self.machine, kind, &bench.name, memory, listeners);
-            self.jail.enter(&mut words);
-            words
-        });
-        let (process, monitor) = started.await?;
-        let spare = Spare { process, monitor, bench };
         let restored = match purpose {
             Purpose::Start => self.restore(&spare, number).await,
             Purpose::Proof => self.make_ready(&spare, number, kind).await,
@@ -106,6 +90,58 @@ impl Workshop {
                 Err(error)
             }
         }
+    }
+
+    /// Starts a hypervisor that waits for its state, which it has open under the number in the answer. `None` if
+    /// it was ended again, for it would have pretended holes in the wrong file.
+    async fn begin(
+        &self,
+        kind: &Kind,
+        template: &Template,
+        binding: Option<&Binding>,
+    ) -> Result<Option<(Spare, RawFd)>, LaunchError> {
+        let opened = template.memory().and_then(|memory| Ok((memory.metadata()?, memory)));
+        let opened = opened.and_then(|memory| Ok((memory, template.state()?)));
+        let ((identity, memory), state) =
+            opened.map_err(LaunchError::io("open a template for", &self.spares))?;
+        let (inherited, number) = (memory.as_raw_fd(), state.as_raw_fd());
+        let path = PathBuf::from(format!("/proc/self/fd/{inherited}"));
+        let bench = self.bench()?;
+        let node = binding.and_then(|binding| binding.numbers().first().copied());
+        let (wire, mut files) = self.jail.cables.wire(kind.network, &bench.path)?;
+        files.push(state.into());
+        files.push(memory.into());
+        let pretended_holes =
+            self.machine.clones_give_back.then(|| template.memory_number.load(Relaxed));
+        let entrance = Entrance {
+            processors: binding.map(Binding::processors),
+            apart: self.jail.apart(self.machine.user_network, kind.network),
+            // What the guest writes is copied by small pages anyway; for the hypervisor's own small tables
+            // huge ones are 2 to 3 MiB of waste.
+            small_pages: true,
+            pretended_holes,
+            ..Entrance::default()
+        };
+        let started = self.spawn(&bench.path, entrance, files, |listeners| {
+            let memory = Memory::Read(&path, node);
+            let (machine, name) = (&self.machine, &bench.name);
+            let mut words =
+                command_line::words_of_kind(machine, kind, name, memory, &wire, listeners);
+            self.jail.enter(&mut words);
+            words
+        });
+        let (process, monitor) = started.await?;
+        let spare = Spare { process, monitor, bench };
+        let Some(expected) = pretended_holes else { return Ok(Some((spare, number))) };
+        let numbers = giving_back::numbers_of(&identity, spare.process.pid());
+        let numbers = numbers.map_err(LaunchError::io("look into", &spare.bench.path))?;
+        let opened = numbers.into_iter().find(|number| *number != inherited);
+        if opened == Some(expected) {
+            return Ok(Some((spare, number)));
+        }
+        template.memory_number.store(opened.unwrap_or(giving_back::UNKNOWN), Relaxed);
+        spare.end().await;
+        Ok(None)
     }
 
     /// Halted it costs nothing, and whoever takes it finds it as important as any other.
@@ -187,7 +223,8 @@ impl Spare {
         admitted.map_err(LaunchError::io("confine", &bench.path))?;
         plugged.map_err(|error| in_use(LaunchError::Monitor(error), &plan.delta))?;
         disks::plug(monitor, &plan.volumes).await?;
-        for file in FILES {
+        let cable = (Uplink::of(&plan.network) == Uplink::Switch).then_some(cable::FILE);
+        for file in cable.into_iter().chain(FILES) {
             let target = plan.run_directory.join(file);
             fs::rename(bench.path.join(file), &target).map_err(LaunchError::io("move", &target))?;
         }

@@ -16,8 +16,8 @@ use super::super::command_line::{self, Machine, Memory};
 use super::super::confinement::Entrance;
 use super::super::process::{self, Process};
 use super::super::qmp::{Command, Monitor};
-use super::Workshop;
 use super::kind::Kind;
+use super::{Workshop, giving_back};
 use crate::hypervisor::LaunchError;
 use berth_model::host::Accelerator;
 use serde_json::json;
@@ -25,10 +25,11 @@ use std::fs;
 use std::os::fd::AsRawFd as _;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::AtomicI32;
 use std::time::Duration;
 
 /// Raised when machines of one kind are laid out otherwise.
-const LAYOUT: u32 = 1;
+const LAYOUT: u32 = 2;
 const KIND_FILE: &str = "kind.json";
 const MEMORY_FILE: &str = "memory";
 const STATE_FILE: &str = "state";
@@ -41,6 +42,8 @@ pub struct Template {
     /// Sealed: whoever has it open can read it, and nobody can write to it ever again.
     memory: Arc<fs::File>,
     state: Arc<fs::File>,
+    /// Under which the latest of its clones opened `memory`, see [`giving_back`].
+    pub memory_number: Arc<AtomicI32>,
 }
 
 impl Template {
@@ -52,17 +55,18 @@ impl Template {
         let memory = memory.map_err(LaunchError::io("read", &path))?.into();
         let path = directory.join(STATE_FILE);
         let state = fs::File::open(&path).map_err(LaunchError::io("open", &path))?.into();
-        Ok(Template { memory, state })
+        Ok(Template { memory, state, memory_number: Arc::new(giving_back::UNKNOWN.into()) })
     }
 
     /// For one clone.
     pub fn memory(&self) -> std::io::Result<fs::File> {
-        self.memory.try_clone()
+        Ok(process::out_of_the_way(&*self.memory)?.into())
     }
 
     /// For one clone, which reads it from the start; also where its name is gone.
     pub fn state(&self) -> std::io::Result<fs::File> {
-        fs::File::open(format!("/proc/self/fd/{}", self.state.as_raw_fd()))
+        let anew = fs::File::open(format!("/proc/self/fd/{}", self.state.as_raw_fd()))?;
+        Ok(process::out_of_the_way(anew)?.into())
     }
 }
 
@@ -108,8 +112,9 @@ fn sealed(path: &Path) -> std::io::Result<fs::File> {
     Ok(memory)
 }
 
-/// All that makes a template of another host, boot or build useless here.
-pub fn surroundings(machine: &Machine, version: &str) -> String {
+/// All that makes a template of another host, boot or build useless here. `taps`: its network
+/// device is another one to the guest, too, for it offers more.
+pub fn surroundings(machine: &Machine, version: &str, taps: bool) -> String {
     let stamp = |path: &Path| {
         use std::os::unix::fs::MetadataExt as _;
         fs::metadata(path).map_or_else(
@@ -125,13 +130,14 @@ pub fn surroundings(machine: &Machine, version: &str) -> String {
     let (kernel, initramfs) = (stamp(&machine.kernel), stamp(&machine.initramfs));
     let boot = process::boot_id().unwrap_or_default();
     let (kind, network) = (&machine.machine_type, machine.user_network);
-    format!("{LAYOUT} {version} {kind} {accelerator} {network:?} {kernel} {initramfs} {boot}")
+    let devices = format!("{network:?} {taps} {}", machine.clones_give_back);
+    format!("{LAYOUT} {version} {kind} {accelerator} {devices} {kernel} {initramfs} {boot}")
 }
 
 /// Name of the directory of a kind's template.
 fn key(surroundings: &str, kind: &Kind) -> String {
     let Kind { vcpus, memory, cpu_model, network } = kind;
-    let about = format!("{surroundings} {vcpus} {} {cpu_model} {network}", memory.0);
+    let about = format!("{surroundings} {vcpus} {} {cpu_model} {network:?}", memory.0);
     // FNV-1a, which stays the same from build to build.
     let hash = about.bytes().fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
         (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3)
@@ -222,9 +228,10 @@ impl Workshop {
         let bench = self.bench()?;
         // It makes way for nobody: until it is there, every machine of its kind boots.
         let entrance = Entrance::default();
-        let started = self.spawn(&bench.path, entrance, Vec::new(), |listeners| {
+        let (wire, files) = self.jail.cables.wire(kind.network, &bench.path)?;
+        let started = self.spawn(&bench.path, entrance, files, |listeners| {
             let memory = Memory::Written(&memory);
-            command_line::words_of_kind(&self.machine, kind, &bench.name, memory, listeners)
+            command_line::words_of_kind(&self.machine, kind, &bench.name, memory, &wire, listeners)
         });
         let (process, monitor) = started.await?;
         let saved = self.save(&process, &monitor, kind, &bench.path, making).await;
@@ -262,12 +269,13 @@ impl Workshop {
 
 #[cfg(test)]
 mod tests {
+    use super::super::Uplink;
     use super::*;
     use berth_model::Bytes;
 
     fn kind() -> Kind {
         let cpu_model = "Nehalem".to_owned();
-        Kind { vcpus: 1, memory: Bytes::mib(128), cpu_model, network: true }
+        Kind { vcpus: 1, memory: Bytes::mib(128), cpu_model, network: Uplink::User }
     }
 
     #[test]
@@ -293,7 +301,8 @@ mod tests {
         let others = [
             key("b", &kind()),
             key("a", &Kind { vcpus: 2, ..kind() }),
-            key("a", &Kind { network: false, ..kind() }),
+            key("a", &Kind { network: Uplink::None, ..kind() }),
+            key("a", &Kind { network: Uplink::Switch, ..kind() }),
             key("a", &Kind { cpu_model: "max".to_owned(), ..kind() }),
         ];
         assert!(!others.contains(&same));

@@ -2,6 +2,8 @@
 
 use super::super::volumes::disk;
 use super::*;
+use berth_model::container::NetworkMode;
+use berth_model::guest::{BASE_SERIAL, DELTA_SERIAL};
 use berth_model::{ContainerId, Epoch};
 
 fn machine(accelerator: Accelerator) -> Machine {
@@ -12,6 +14,7 @@ fn machine(accelerator: Accelerator) -> Machine {
         initramfs: "/assets/initramfs.img".into(),
         tsc_khz: Some(2_600_000),
         user_network: UserNetwork::Open,
+        clones_give_back: true,
     }
 }
 
@@ -35,12 +38,21 @@ fn plan() -> LaunchPlan {
     }
 }
 
+fn cable() -> Wire {
+    Wire::Switch { machine: "nics/1.vm".to_owned(), switch: "/nics/1.switch".to_owned() }
+}
+
 const LISTENERS: Listeners = Listeners { agent: 5, monitor: 6, debug_monitor: 7 };
 
 fn check(machine: &Machine, plan: &LaunchPlan) -> Vec<String> {
     let written = plan.volumes.iter().filter(|disk| disk.writes);
     let direct: BTreeSet<VolumeId> = written.map(|disk| disk.volume.id).collect();
-    let words = words(machine, plan, &direct, LISTENERS);
+    let wire = match Uplink::of(&plan.network) {
+        Uplink::None => Wire::None,
+        Uplink::User => Wire::User,
+        Uplink::Switch => cable(),
+    };
+    let words = words(machine, plan, &direct, &wire, LISTENERS);
     words.into_iter().map(|word| word.into_string().unwrap()).collect()
 }
 
@@ -168,15 +180,18 @@ fn a_volume_is_written_through_also_by_a_container_that_is_removed() {
 }
 
 #[test]
-fn only_a_machine_with_memory_of_its_own_gives_some_back() {
+fn machines_have_a_balloon_unless_they_are_clones_that_cannot_give_back() {
     let balloons = |words: Vec<OsString>| {
         words.iter().filter(|word| word.to_string_lossy().contains("virtio-balloon")).count()
     };
     let machine = machine(Accelerator::Tcg);
-    assert_eq!(balloons(words(&machine, &plan(), &BTreeSet::new(), LISTENERS)), 1);
+    assert_eq!(balloons(words(&machine, &plan(), &BTreeSet::new(), &Wire::User, LISTENERS)), 1);
     let kind = Kind::of(&plan()).unwrap();
     for memory in [Memory::Written(Path::new("/t")), Memory::Read(Path::new("/t"), None)] {
-        assert_eq!(balloons(words_of_kind(&machine, &kind, "x", memory, LISTENERS)), 0);
+        let words = words_of_kind(&machine, &kind, "x", memory, &Wire::User, LISTENERS);
+        assert_eq!(balloons(words), 1);
+        let blind = Machine { clones_give_back: false, ..machine.clone() };
+        assert_eq!(balloons(words_of_kind(&blind, &kind, "x", memory, &Wire::User, LISTENERS)), 0);
     }
 }
 
@@ -199,6 +214,39 @@ fn without_a_network_there_is_no_device() {
     let words = check(&machine(Accelerator::Tcg), &plan);
     assert_eq!(values(&words, "-netdev"), Vec::<&str>::new());
     assert!(!words.iter().any(|word| word.contains("virtio-net")));
+}
+
+#[test]
+fn the_device_of_a_cable_is_that_of_the_user_mode_network_and_nobodys() {
+    let attached = NetworkMode::Attached(Box::default());
+    let plans = [plan(), LaunchPlan { network: attached, ..plan() }];
+    let [user, switch] = plans.map(|plan| check(&machine(Accelerator::Tcg), &plan));
+    let netdev: Value = serde_json::from_str(values(&switch, "-netdev")[0]).unwrap();
+    let socket = |path: &str| json!({ "type": "unix", "path": path });
+    let (local, remote) = (socket("nics/1.vm"), socket("/nics/1.switch"));
+    let cable = json!({ "type": "dgram", "id": "nic", "local": local, "remote": remote });
+    assert_eq!(netdev, cable);
+    let device = |words: &[String]| {
+        let devices = values(words, "-device");
+        let device = devices.iter().find(|device| device.contains("virtio-net")).unwrap();
+        serde_json::from_str::<Value>(device).unwrap()
+    };
+    let (user, mut switch) = (device(&user), device(&switch));
+    assert_eq!(switch["mac"], mac_text(NOBODYS_MAC));
+    switch["mac"] = user["mac"].clone();
+    assert_eq!(switch, user);
+}
+
+#[test]
+fn a_tap_is_inherited_and_everything_else_stays() {
+    let attached = LaunchPlan { network: NetworkMode::Attached(Box::default()), ..plan() };
+    let machine = machine(Accelerator::Tcg);
+    let words = words(&machine, &attached, &BTreeSet::new(), &Wire::Tap { file: 9 }, LISTENERS);
+    let words: Vec<String> = words.into_iter().map(|word| word.into_string().unwrap()).collect();
+    let netdev: Value = serde_json::from_str(values(&words, "-netdev")[0]).unwrap();
+    assert_eq!(netdev, json!({ "type": "tap", "id": "nic", "fd": "9", "vhost": false }));
+    let cabled = check(&machine, &attached);
+    assert_eq!(values(&words, "-device"), values(&cabled, "-device"));
 }
 
 #[test]

@@ -27,6 +27,8 @@ const OURS: [&str; 2] = ["berth-", "probe-"];
 const CONTROLLERS: [&str; 2] = ["cpu", "memory"];
 /// Bounds processes, where it can be had.
 const COUNTER: &str = "pids";
+/// Version 1 deals memory by it. New kernels take what is written there, and forget it.
+const SOFT_LIMIT: &str = "memory.soft_limit_in_bytes";
 
 /// Why there are no control groups for container VMs.
 #[derive(Debug, thiserror::Error)]
@@ -113,6 +115,11 @@ impl Groups {
         let removed = groups.sweep();
         tracing::info!(group = %groups.base.display(), removed, "container VMs get control groups");
         Ok(groups)
+    }
+
+    /// Whether the kernel heeds what each is entitled to when memory is short.
+    pub fn deals_memory(&self) -> bool {
+        !self.unbounded.iter().any(|name| name == SOFT_LIMIT)
     }
 
     /// Makes the group of the hypervisor called `name`, ready for its process.
@@ -236,6 +243,10 @@ impl Groups {
         let bounds = Bounds { memory: Bytes::gib(1), processors: 1, threads: 100 };
         let mut unbounded = self.hierarchy.bounds(&group, &bounds);
         unbounded.retain(|value| write(value).is_err());
+        let soft_limits = directories
+            .iter()
+            .map(|directory| (directory.join(SOFT_LIMIT), bounds.memory.0.to_string()));
+        unbounded.extend(soft_limits.filter(|value| value.0.exists() && !is_kept(value)));
         remove_all(&directories);
         tried?;
         let names = unbounded.iter().filter_map(|(file, _)| file.file_name());
@@ -349,6 +360,11 @@ pub fn remove_all(directories: &[PathBuf]) {
             Ok(()) | Err(_) => {}
         }
     }
+}
+
+/// Writes it, and reads it back.
+fn is_kept(value: &Value) -> bool {
+    write(value).is_ok() && fs::read_to_string(&value.0).is_ok_and(|read| read.trim() == value.1)
 }
 
 fn write((path, text): &Value) -> Result<(), GroupsError> {

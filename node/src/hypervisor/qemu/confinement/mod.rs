@@ -101,6 +101,8 @@ pub struct Entrance {
     pub apart: Option<UnshareFlags>,
     /// The kernel gives it memory by small pages alone.
     pub small_pages: bool,
+    /// The descriptor in which it only seems to punch holes, see [`super::clones::giving_back`].
+    pub pretended_holes: Option<std::os::fd::RawFd>,
     /// What it keeps of the node's rights and can have at most; `None`: all of them.
     pub rights: Option<CapabilitySet>,
 }
@@ -164,6 +166,12 @@ impl Confiner {
             && let Err(reason) = &self.groups
         {
             return Err(LaunchError::NoShares { reason: reason.clone() });
+        }
+        if demand.shares.memory.is_some()
+            && self.groups.as_ref().is_ok_and(|groups| !groups.deals_memory())
+        {
+            let reason = "its kernel weighs memory only in control groups of version 2".to_owned();
+            return Err(LaunchError::NoShares { reason });
         }
         let numa = binding.map(Binding::numbers).unwrap_or_default();
         let processors = binding.map(Binding::processors);
@@ -258,6 +266,12 @@ impl Hold {
             let _ = tokio::task::spawn_blocking(move || group.remove()).await;
         }
     }
+}
+
+/// The control group of the process of a run, in each tree; none if it has none.
+pub fn group_directories(run_directory: &Path) -> Vec<PathBuf> {
+    let group = read(run_directory).and_then(|record| record.group);
+    group.map(|group| group.directories).unwrap_or_default()
 }
 
 /// Removes what was made for a process that is gone.

@@ -57,7 +57,7 @@ impl Bench {
             delta_size: Bytes::ZERO,
             log: PathBuf::new(),
             run_directory,
-            network: spec.network,
+            network: spec.network.kind(),
             numa: vec![],
             spec: spec.into(),
             volumes: vec![],
@@ -105,7 +105,8 @@ async fn a_process_is_in_its_group_with_its_weight_and_the_group_goes_with_it() 
     assert!(groups.contains(&plan.name()), "{groups}");
     let weight = bench.value(&plan, CPU);
     assert!(weight == "250" || weight == "2560", "{weight}");
-    assert_eq!(bench.value(&plan, MEMORY), (256_u64 << 20).to_string(), "there is enough");
+    let has_all = bench.value(&plan, MEMORY) == (256_u64 << 20).to_string();
+    assert_eq!(has_all, bench.groups.deals_memory(), "there is enough, if the kernel listens");
     let bound = |names| bench.value(&plan, names).parse::<u64>().unwrap();
     let most = bound(["memory.max", "memory.limit_in_bytes"]);
     assert!((768 << 20..1 << 50).contains(&most), "{most}");
@@ -146,10 +147,14 @@ fn a_disk_that_lies_in_memory_is_within_the_bound() {
 }
 
 #[tokio::test]
-async fn short_memory_is_dealt_by_weight_and_dealt_again_when_one_goes() {
+async fn short_memory_is_dealt_by_weight_as_they_come_and_go_or_weights_are_refused() {
     let bench = Bench::new();
     let light = bench.plan(1, demand(Bytes::gib(1), None, None));
     let heavy = bench.plan(2, demand(Bytes::gib(1), None, Some(300)));
+    if !bench.groups.deals_memory() {
+        let refused = bench.confiner.confine(&heavy, Bytes::ZERO, None).await.unwrap_err();
+        return assert!(refused.to_string().contains("version 2"), "{refused}");
+    }
     let (_, first) = bench.confine(&light).await;
     assert_eq!(bench.value(&light, MEMORY), (1_u64 << 30).to_string());
     let (_, second) = bench.confine(&heavy).await;

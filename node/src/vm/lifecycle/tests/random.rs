@@ -47,6 +47,10 @@ fn any_event() -> impl Strategy<Value = Event> {
         Event::Expired(Timer::Setup),
         Event::Expired(Timer::Grace),
         Event::Expired(Timer::End),
+        Event::Left(Left::Elsewhere),
+        Event::Migrating(Migrating::Ordered),
+        Event::Migrating(Migrating::Stayed),
+        Event::Migrating(Migrating::Moved),
         Event::Chore(Chore::Recorded),
         Event::Chore(Chore::Told),
         Event::Chore(Chore::Cleaned),
@@ -162,6 +166,7 @@ impl World {
             }
             Action::Clean => self.pending.push_back(Event::Chore(Chore::Cleaned)),
             Action::Finish => self.finished = true,
+            Action::Send | Action::GiveUp | Action::Leave => panic!("nobody ordered a migration"),
         }
     }
 }
@@ -281,6 +286,9 @@ proptest! {
                     | Action::SetUp
                     | Action::AskExecuting
                     | Action::TellStarted(_)
+                    | Action::Send
+                    | Action::GiveUp
+                    | Action::Leave
                     | Action::Finish => {}
                 }
             }

@@ -1,7 +1,10 @@
 //! Commands drawn at random, from small ranges, so that they meet the same objects.
 
+mod migrations;
+mod networks;
 mod volumes;
 
+pub use migrations::{about_migrations, numbered};
 pub use volumes::aimed;
 
 use super::super::super::testing::*;
@@ -39,6 +42,8 @@ fn body() -> impl Strategy<Value = CommandBody> {
         2 => about_tokens(),
         1 => about_replicas(),
         4 => volumes::about_volumes(),
+        4 => networks::about_networks(),
+        4 => about_migrations(),
     ]
 }
 
@@ -65,12 +70,13 @@ fn about_hosts() -> impl Strategy<Value = CommandBody> {
         1 => any::<bool>().prop_map(|new| if new { found_cell() } else { bootstrap() }),
         5 => (host(), any::<bool>(), stores, 0..6_u64, supply).prop_map(
             |(n, main, stores, cpus, (gpus, rack, nodes, labels))| {
-                let mut facts = storing(n, &stores);
+                let mut facts = migrating(switched(n, storing(n, &stores)));
                 facts.cluster = if main { "main" } else { "side" }.to_owned();
                 facts.capacity =
                     Resources { cpu: MilliCpus::whole(cpus), memory: Bytes::gib(cpus) };
                 facts.labels.extend(labels);
                 let supply = &mut facts.supply;
+                supply.networks.extend((n > 1).then(|| "lan".to_owned()));
                 supply.resources.insert("gpu".to_owned(), gpus);
                 supply.domain =
                     rack.map(|n| ("rack".to_owned(), n.to_string())).into_iter().collect();
@@ -101,12 +107,13 @@ fn image_change() -> impl Strategy<Value = CommandBody> {
 
 fn about_containers() -> impl Strategy<Value = CommandBody> {
     let reservation = prop::option::weighted(0.2, 0..4_u8);
-    let fact = (host(), vm(), 0..4_u64, 0..5_u8);
+    let fact = (host(), vm(), 0..4_u64, 0..6_u8);
     let volume = prop::option::weighted(0.3, (0..4_u8, any::<bool>()));
+    let network = networks::network();
     prop_oneof![
-        4 => (vm(), new_demand(), any::<bool>(), labels(), reservation, volume).prop_map(
-            |(n, demand, auto_remove, labels, reservation, volume)| {
-                let mut spec = ContainerSpec { demand, ..mounting(volume.as_slice()) };
+        4 => (vm(), new_demand(), any::<bool>(), labels(), reservation, volume, network).prop_map(
+            |(n, demand, auto_remove, labels, reservation, volume, network)| {
+                let mut spec = ContainerSpec { demand, network, ..mounting(volume.as_slice()) };
                 spec.auto_remove = auto_remove;
                 // Those that are not removed are started again.
                 spec.restart = if auto_remove { RestartPolicy::No } else { RestartPolicy::Always };
@@ -146,7 +153,13 @@ fn about_containers() -> impl Strategy<Value = CommandBody> {
                 memory_reservation: Some(Bytes::mib(reserved)).filter(|_| reserved % 2 == 0),
                 ..ContainerUpdate::default()
             };
-            CommandBody::UpdateContainer { id: vm_id(n), update: Box::new(update) }
+            let (id, update) = (vm_id(n), Box::new(update));
+            if cpu % 2 == 0 {
+                CommandBody::UpdateContainer { id, update }
+            } else {
+                let docker_request = reserved.to_string();
+                CommandBody::SetUpContainer { id, update, docker_request }
+            }
         }),
         1 => (vm(), 1..20_u8).prop_map(|(n, signal)| {
             CommandBody::SignalContainer { id: vm_id(n), signal }
@@ -159,6 +172,7 @@ fn about_containers() -> impl Strategy<Value = CommandBody> {
                 1 => Fact::VmExited { container, epoch, exit: exit(1), finished_at: at },
                 2 => Fact::VmStartFailed { container, epoch, exit: exit(2), finished_at: at },
                 3 => Fact::VmChecked { container, epoch, health: Health::Healthy },
+                4 => networks::leased(container, epoch, host),
                 _ => Fact::Discarded { container },
             };
             CommandBody::Observe { host: host_id(host), facts: vec![fact] }
@@ -333,8 +347,8 @@ fn about_policies() -> impl Strategy<Value = CommandBody> {
                 }
             }
         ),
-        3 => (cluster.clone(), admission, any::<bool>(), 0..3_u32).prop_map(
-            |(cluster, admission, preemption, reserve)| {
+        3 => (cluster.clone(), admission, any::<bool>(), 0..3_u32, any::<Option<bool>>()).prop_map(
+            |(cluster, admission, preemption, reserve, ports)| {
                 let policy = ClusterPolicy {
                     cpu_overcommit: Permille(1000 + 500 * reserve),
                     cpu_reserve: Permille(100 * reserve),
@@ -343,7 +357,12 @@ fn about_policies() -> impl Strategy<Value = CommandBody> {
                     preemption,
                     ..ClusterPolicy::default()
                 };
-                CommandBody::SetPolicy { cluster, policy }
+                match ports {
+                    None => CommandBody::SetPolicy { cluster, policy },
+                    Some(ports_where_it_runs) => {
+                        CommandBody::SetUpCluster { cluster, policy, ports_where_it_runs }
+                    }
+                }
             }
         ),
         1 => cluster.prop_map(|cluster| CommandBody::RemoveCluster { cluster }),

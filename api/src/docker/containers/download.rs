@@ -1,0 +1,174 @@
+//! Archives on their way to a client, also out of a container that moves meanwhile.
+//!
+//! ```text
+//!  source: … archive, Moved { to } ─► the same errand at `to` ─► what the client has is compared, the rest is sent
+//! ```
+//! Promises: a client gets an archive that one errand has packed from beginning to end, or its connection is cut.
+//! Does not: tell it why, for which an answer that has begun has no place.
+
+use super::following;
+use crate::docker::answer::{self, Answer, BodySender};
+use crate::docker::call::Call;
+use crate::streams::{NodeStream, Piece, StreamError};
+use berth_model::ContainerVm;
+use berth_model::errand::Errand;
+use berth_model::stream::StreamRequest;
+use bytes::Bytes;
+use sha2::{Digest as _, Sha256};
+use std::io;
+
+const TAR: &str = "application/x-tar";
+
+/// What a client has of an archive.
+#[derive(Default)]
+struct Sent {
+    all: Beginning,
+    /// Of one that is packed again, until that has come as far.
+    again: Option<Beginning>,
+}
+
+#[derive(Default)]
+struct Beginning {
+    length: u64,
+    digest: Sha256,
+}
+
+/// Packed again, it does not begin with what the client has.
+struct Changed;
+
+pub fn send_archive(stream: NodeStream) -> Answer {
+    let (answer, sender) = answer::stream(TAR);
+    tokio::spawn(async move { see_through(forward(stream, &sender, Ok), &sender).await });
+    answer
+}
+
+/// `stream` is that of `errand`.
+pub fn send_following(
+    call: Call,
+    vm: &ContainerVm,
+    errand: Errand,
+    mut stream: NodeStream,
+) -> Answer {
+    let (answer, sender) = answer::stream(TAR);
+    let container = vm.id;
+    let request = StreamRequest::Errand { container, epoch: vm.epoch, errand };
+    tokio::spawn(async move {
+        let mut sent = Sent::default();
+        let sending = async {
+            loop {
+                let forwarded = forward(stream, &sender, |data| sent.news(data)).await;
+                let Err(StreamError::Moved { to, .. }) = forwarded else {
+                    forwarded?;
+                    return sent.end().map_err(StreamError::from);
+                };
+                tracing::info!(%container, sent = sent.all.length, "an archive follows its run");
+                sent.again = Some(Beginning::default());
+                stream = following::open(&call, container, to, &request).await?;
+            }
+        };
+        see_through(sending, &sender).await;
+    });
+    answer
+}
+
+/// As long as the client is there.
+async fn see_through(sending: impl Future<Output = Result<(), StreamError>>, sender: &BodySender) {
+    let sent = tokio::select! {
+        sent = sending => sent,
+        () = sender.closed() => return,
+    };
+    if let Err(error) = sent {
+        tracing::warn!(%error, "an archive is cut off");
+        // So that the client sees that it is not whole, unless that has left.
+        let _ = sender.send(Err(io::Error::other(error))).await;
+    }
+}
+
+/// Sends what `news` leaves of each piece.
+async fn forward(
+    stream: NodeStream,
+    sender: &BodySender,
+    mut news: impl FnMut(Bytes) -> Result<Bytes, Changed>,
+) -> Result<(), StreamError> {
+    let (_kept, mut receiver) = stream.split();
+    loop {
+        let data = match receiver.next().await? {
+            Some(Piece::Output { data, .. }) => news(data)?,
+            Some(Piece::NotStarted(failure)) => return Err(StreamError::Failed(failure.text)),
+            Some(_) => continue,
+            None => return Ok(()),
+        };
+        if !data.is_empty() {
+            // That the client has left is seen beside this.
+            let _ = sender.send(Ok(data)).await;
+        }
+    }
+}
+
+impl Sent {
+    /// What the client lacks of the next piece.
+    fn news(&mut self, mut data: Bytes) -> Result<Bytes, Changed> {
+        if let Some(again) = &mut self.again {
+            let behind = usize::try_from(self.all.length - again.length).unwrap_or(usize::MAX);
+            again.add(&data.split_to(behind.min(data.len())));
+            if again.length == self.all.length {
+                if again.digest.clone().finalize() != self.all.digest.clone().finalize() {
+                    return Err(Changed);
+                }
+                self.again = None;
+            }
+        }
+        self.all.add(&data);
+        Ok(data)
+    }
+
+    fn end(&self) -> Result<(), Changed> {
+        if self.again.is_some() { Err(Changed) } else { Ok(()) }
+    }
+}
+
+impl Beginning {
+    fn add(&mut self, data: &[u8]) {
+        self.length += data.len() as u64;
+        self.digest.update(data);
+    }
+}
+
+impl From<Changed> for StreamError {
+    fn from(Changed: Changed) -> Self {
+        let text = "the container has moved to another host, and files that were sent have changed";
+        StreamError::Failed(text.to_owned())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// What the client gets of the pieces that each host sends; `None` if it is cut off.
+    fn check(hosts: &[&[&'static str]]) -> Option<String> {
+        let (mut sent, mut got) = (Sent::default(), Vec::new());
+        for (moves, pieces) in hosts.iter().enumerate() {
+            sent.again = (moves > 0).then(Beginning::default);
+            for piece in *pieces {
+                got.extend(sent.news(Bytes::from_static(piece.as_bytes())).ok()?);
+            }
+        }
+        sent.end().ok().map(|()| String::from_utf8(got).unwrap())
+    }
+
+    #[test]
+    fn each_byte_is_sent_once_however_the_pieces_are_cut_and_whenever_the_run_moves() {
+        let whole = Some("abcdef".to_owned());
+        assert_eq!(check(&[&["ab", "c"], &["a", "bcde", "f"]]), whole);
+        assert_eq!(check(&[&[], &["abcdef"]]), whole);
+        assert_eq!(check(&[&["abcdef"], &["abc", "def"]]), whole);
+        assert_eq!(check(&[&["abc"], &["a"], &["abcd"], &["abcdef"]]), whole);
+    }
+
+    #[test]
+    fn an_archive_that_begins_otherwise_or_is_shorter_is_cut_off() {
+        assert_eq!(check(&[&["abc"], &["aXcdef"]]), None);
+        assert_eq!(check(&[&["abc"], &["ab"]]), None);
+    }
+}

@@ -1,0 +1,61 @@
+//! The rows of the body of `POST /networks/create`.
+
+use super::Default::Text;
+use super::Rule::{Honoured, Never, Weighed, Within};
+use super::{Field, Verdict};
+use serde_json::Value;
+
+const CONFIGURATION: &str = "networks that are only a configuration are not there; say all of it when the \
+     network is made";
+
+pub const NETWORK_CREATE: &[Field] = &[
+    Field("Name", Honoured),
+    Field("Driver", Honoured),
+    Field(
+        "Scope",
+        Never(
+            "networks span all hosts here, in the scope that is called local; leave --scope out",
+            &[Text("local")],
+        ),
+    ),
+    Field("Internal", Honoured),
+    // Any container may be connected.
+    Field("Attachable", Honoured),
+    Field(
+        "Ingress",
+        Never(
+            "every host serves published ports without a network for them; leave --ingress out",
+            &[],
+        ),
+    ),
+    Field("ConfigOnly", Never(CONFIGURATION, &[])),
+    Field("ConfigFrom", Never(CONFIGURATION, &[])),
+    Field("ConfigFrom.Network", Within),
+    Field("IPAM", Honoured),
+    Field(
+        "IPAM.Driver",
+        Never("the fleet gives addresses itself; leave --ipam-driver out", &[Text("default")]),
+    ),
+    Field("IPAM.Config", Honoured),
+    Field("IPAM.Config[].Subnet", Honoured),
+    Field("IPAM.Config[].IPRange", Honoured),
+    Field("IPAM.Config[].Gateway", Honoured),
+    Field("IPAM.Config[].AuxiliaryAddresses", Honoured),
+    Field("IPAM.Options", Never("the fleet gives addresses itself; leave --ipam-opt out", &[])),
+    Field("EnableIPv4", Weighed(weigh_ipv4)),
+    Field("EnableIPv6", Honoured),
+    Field("Options", Honoured),
+    Field("Labels", Honoured),
+];
+
+fn weigh_ipv4(value: &Value) -> Result<(), Verdict> {
+    match value {
+        Value::Bool(false) => Err(Verdict::Never("every network has IPv4; leave --ipv4 out")),
+        Value::Null
+        | Value::Bool(true)
+        | Value::Number(_)
+        | Value::String(_)
+        | Value::Array(_)
+        | Value::Object(_) => Ok(()),
+    }
+}

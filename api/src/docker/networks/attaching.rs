@@ -1,0 +1,172 @@
+//! On which networks a container is that is made: those that its client names, else `bridge`.
+//!
+//! ```text
+//!  nic::wishes, ports::read ─► is each network there? ─► NICs without addresses ─► CreateContainer draws them
+//!                                     └─ only `bridge` is not ─► CreateNetwork ──┘
+//! ```
+//! Promises: while some host does not know networks, a container has what it had before there were any, and
+//! whatever else is asked for is refused.
+
+use super::OLDER;
+use crate::docker::call::{Call, View};
+use crate::docker::error::DockerError;
+use crate::docker::translate::nic::{self, NicWish};
+use crate::docker::translate::request::CreateRequest;
+use crate::docker::translate::{network, ports};
+use crate::docker::version::ApiVersion;
+use berth_model::command::CommandBody;
+use berth_model::container::NetworkMode;
+use berth_model::network::{DEFAULT_NETWORK, Linked};
+use berth_model::{Attachments, ContainerId, Image, Network, Nic, PublishedPort, Rejection};
+use berth_scheduler::SubmitError;
+use std::net::Ipv4Addr;
+
+/// For one that is to have a network.
+pub fn plan(
+    view: &View,
+    request: &CreateRequest,
+    image: &Image,
+    version: ApiVersion,
+) -> Result<NetworkMode, DockerError> {
+    let wishes = nic::wishes(request)?;
+    let ports = ports::read(request, &image.config.exposed_ports)?;
+    if !view.fleet.knows_networks() {
+        return before_networks(&wishes, &ports);
+    }
+    if wishes.len() > 1 && version.is_before(44) {
+        let names: Vec<&str> = wishes.iter().map(|(name, _)| name.as_str()).collect();
+        return Err(DockerError::bad(format!(
+            "Container cannot be connected to network endpoints: {}; connect it to the others once it is \
+             made",
+            names.join(", ")
+        )));
+    }
+    let nics = wishes.into_iter().map(|(name, wish)| nic(view, &name, wish));
+    let nics = nics.collect::<Result<_, _>>()?;
+    let own = Attachments { nics, ports, ..Attachments::default() };
+    check_ports(view, &own)?;
+    Ok(NetworkMode::Attached(Box::new(own)))
+}
+
+/// On a container network ports are the container's own, and no address of hosts has them.
+fn check_ports(view: &View, own: &Attachments) -> Result<(), DockerError> {
+    let mut ports = own.ports.iter();
+    let Some(port) = ports.find(|port| !port.address.is_unspecified()) else { return Ok(()) };
+    match ports::own_place(own, |id| view.fleet.network(id)) {
+        None => Ok(()),
+        Some((network, _)) => Err(DockerError::bad(format!(
+            "on network {} ports are published at the container's own address; leave {} out",
+            network.name, port.address
+        ))),
+    }
+}
+
+/// Said to whoever publishes ports on internal networks alone. The container may come to another.
+pub fn warning(view: &View, network: &NetworkMode) -> Option<String> {
+    let own = network.attachments().filter(|own| !own.ports.is_empty())?;
+    let is_internal =
+        |nic: &Nic| view.fleet.network(nic.network).is_some_and(|network| network.internal);
+    own.nics.iter().all(is_internal).then(|| {
+        "published ports are served once the container is on a network that is not internal"
+            .to_owned()
+    })
+}
+
+fn before_networks(
+    wishes: &[(String, NicWish)],
+    ports: &[PublishedPort],
+) -> Result<NetworkMode, DockerError> {
+    let is_default =
+        |(name, wish): &(String, NicWish)| name == DEFAULT_NETWORK && *wish == NicWish::default();
+    if !wishes.iter().all(is_default) {
+        return Err(DockerError::not_yet(format!(
+            "networks other than `bridge` and `none` are not there yet; leave the options of networks \
+             out; {OLDER}"
+        )));
+    }
+    if !ports.is_empty() {
+        return Err(DockerError::not_yet(format!(
+            "ports cannot be published yet: -p and -P come with networks; leave them out; {OLDER}"
+        )));
+    }
+    Ok(NetworkMode::Egress)
+}
+
+/// A place on the network that its client calls `name`, as a command has it: the fleet draws what is not said.
+pub fn nic(view: &View, name: &str, wish: NicWish) -> Result<Nic, DockerError> {
+    let network = view.network(name)?;
+    let NicWish { address, mac, aliases, links, priority, rates } = wish;
+    if network.name == DEFAULT_NETWORK {
+        if address.is_some() {
+            return Err(DockerError::bad(
+                "user specified IP address is supported on user defined networks only",
+            ));
+        }
+        if !aliases.is_empty() {
+            return Err(DockerError::bad(
+                "network-scoped alias is supported only for containers in user defined networks",
+            ));
+        }
+    }
+    if address.is_some() && !network.kept.is_some_and(|network| network.planned) {
+        return Err(DockerError::bad(
+            "user specified IP address is supported only when connecting to networks with user \
+             configured subnets",
+        ));
+    }
+    let has_server = |network: &Network| network.outer.as_ref().is_some_and(|outer| outer.dhcp);
+    if address.is_some() && network.kept.is_some_and(has_server) {
+        return Err(DockerError::bad(format!(
+            "addresses on network {} are given by a server there; name a MAC address for which it keeps one",
+            network.name
+        )));
+    }
+    let links =
+        links.into_iter().map(|(other, alias)| Ok((alias, linked(view, network.kept, &other)?)));
+    Ok(Nic {
+        network: network.id,
+        address: address.unwrap_or(Ipv4Addr::UNSPECIFIED),
+        fixed: address.is_some(),
+        mac: mac.unwrap_or_default(),
+        slot: 0,
+        aliases,
+        links: links.collect::<Result<_, DockerError>>()?,
+        priority,
+        found: None,
+        rates,
+        trust: None,
+    })
+}
+
+/// Whom a link to `other` leads to. Where containers have names it is whoever has that one, also if
+/// nobody does yet. A whole id is no name there.
+fn linked(view: &View, network: Option<&Network>, other: &str) -> Result<Linked, DockerError> {
+    let has_names = network.is_some_and(|network| !network.is_default() && network.outer.is_none());
+    if has_names && other.parse::<ContainerId>().is_err() {
+        return Ok(Linked::Named(other.trim_start_matches('/').to_owned()));
+    }
+    Ok(Linked::Container(view.container(other)?.id))
+}
+
+/// Makes what a container with these networks needs and nobody made: `bridge`.
+pub async fn make(call: &Call, view: &View, network: &NetworkMode) -> Result<(), DockerError> {
+    let default = network::predefined_id(view.endpoint, DEFAULT_NETWORK);
+    let attached = network.attachments();
+    if attached.is_some_and(|attached| attached.nics.iter().any(|nic| nic.network == default)) {
+        make_default(call, view).await?;
+    }
+    Ok(())
+}
+
+/// Makes `bridge` if it is not there.
+pub async fn make_default(call: &Call, view: &View) -> Result<(), DockerError> {
+    if view.fleet.network_named(view.endpoint, DEFAULT_NETWORK).is_some() {
+        return Ok(());
+    }
+    let new = Box::new(network::default_network(view.endpoint));
+    match call.submit(view.endpoint, CommandBody::CreateNetwork(new)).await {
+        // Somebody else was faster.
+        Ok(_) | Err(SubmitError::Rejected(Rejection::NameTaken { .. })) => Ok(()),
+        Err(error) => Err(error.into()),
+    }
+}

@@ -1,0 +1,177 @@
+//! `docker network connect` and `disconnect`.
+//!
+//! Promises: of a container that runs, the answer comes once its guest has the networks that it is to
+//! have. One that no server of the building gives an address is not connected.
+
+use super::{BODY_MAX, attaching, expect_known};
+use crate::docker::answer::{self, Answer};
+use crate::docker::call::{Call, View};
+use crate::docker::error::DockerError;
+use crate::docker::fields;
+use crate::docker::translate::network::{Listed, NONE};
+use crate::docker::translate::nic::EndpointRequest;
+use crate::streams::StreamError;
+use berth_model::command::CommandBody;
+use berth_model::container::NetworkMode;
+use berth_model::stream::{StreamRefusal, StreamRequest};
+use berth_model::{ContainerId, ContainerVm, NetworkId, Rejection, VmState};
+use berth_scheduler::{Fleet, SubmitError};
+use hyper::StatusCode;
+use serde::Deserialize;
+use serde_json::{Map, Value};
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+struct Connection {
+    container: Option<String>,
+    endpoint_config: Option<EndpointRequest>,
+}
+
+pub async fn connect(mut call: Call) -> Result<Answer, DockerError> {
+    let asked = read(&mut call, fields::check_network_connect).await?;
+    let wish = asked.endpoint_config.unwrap_or_default().wish()?;
+    let view = call.view().await?;
+    expect_known(&view)?;
+    let network = view.network(&call.name)?;
+    let vm = view.container(asked.container.as_deref().unwrap_or_default())?;
+    match &vm.spec.network {
+        NetworkMode::Attached(_) if network.name != NONE => {}
+        NetworkMode::None | NetworkMode::Attached(_) => {
+            return Err(DockerError::forbidden(
+                "container cannot be connected to multiple networks with one of the networks in \
+                 private (none) mode",
+            ));
+        }
+        NetworkMode::Egress => {
+            return Err(DockerError::conflict(format!(
+                "container {} was made before this cell had networks; make it again",
+                vm.name
+            )));
+        }
+    }
+    if network.has(vm) {
+        return Err(DockerError::forbidden(format!(
+            "endpoint with name {} already exists in network {}",
+            vm.name, network.name
+        )));
+    }
+    let nic = Box::new(attaching::nic(&view, &call.name, wish)?);
+    if network.kept.is_none() {
+        attaching::make_default(&call, &view).await?;
+    }
+    let command = CommandBody::ConnectContainer { id: vm.id, nic };
+    match call.submit(view.endpoint, command).await {
+        Ok(_) => {}
+        Err(SubmitError::Rejected(Rejection::HostRefuses { .. })) => {
+            return Err(DockerError::conflict(format!(
+                "the host of container {} does not reach network {}; stop it, connect it, and start it again",
+                vm.name, network.name
+            )));
+        }
+        Err(error) => return Err(error.into()),
+    }
+    if settle(&call, vm.id).await?.contains(&network.id) {
+        return Err(take_back(&call, &view, vm, &network).await);
+    }
+    Ok(answer::empty(StatusCode::OK))
+}
+
+/// Takes a container off a network that has no address for it, and says so.
+async fn take_back(
+    call: &Call,
+    view: &View,
+    vm: &ContainerVm,
+    network: &Listed<'_>,
+) -> DockerError {
+    let command = CommandBody::DisconnectContainer { id: vm.id, network: network.id };
+    let end = match call.submit(view.endpoint, command).await {
+        Ok(_) => "it was not connected".to_owned(),
+        Err(error) => format!("it is connected without one, and cannot be disconnected: {error}"),
+    };
+    DockerError::internal(format!(
+        "no DHCP server on network {} gave container {} an address in time; {end}",
+        network.name, vm.name
+    ))
+}
+
+pub async fn disconnect(mut call: Call) -> Result<Answer, DockerError> {
+    let asked = read(&mut call, fields::check_network_disconnect).await?;
+    let view = call.view().await?;
+    expect_known(&view)?;
+    let vm = view.container(asked.container.as_deref().unwrap_or_default())?;
+    let (network, name) = of_container(&view, vm, &call.name)?;
+    let nics = vm.spec.network.attachments().map_or(&[][..], |attached| attached.nics.as_slice());
+    if !nics.iter().any(|nic| nic.network == network) {
+        return Err(DockerError::forbidden(format!(
+            "container {} is not connected to network {name}",
+            vm.id
+        )));
+    }
+    let command = CommandBody::DisconnectContainer { id: vm.id, network };
+    call.submit(view.endpoint, command).await?;
+    settle(&call, vm.id).await?;
+    Ok(answer::empty(StatusCode::OK))
+}
+
+/// The network, and its name. One that is gone has its id for a name: the container cannot start until it is
+/// taken off it.
+fn of_container<'a>(
+    view: &'a View,
+    vm: &ContainerVm,
+    wanted: &'a str,
+) -> Result<(NetworkId, &'a str), DockerError> {
+    let gone = wanted.parse::<NetworkId>().ok().filter(|id| {
+        let attached = vm.spec.network.attachments();
+        attached.is_some_and(|attached| attached.nics.iter().any(|nic| nic.network == *id))
+    });
+    match gone {
+        Some(id) => Ok((id, wanted)),
+        None => view.network(wanted).map(|network| (network.id, network.name)),
+    }
+}
+
+async fn read(
+    call: &mut Call,
+    check: fn(Value) -> Result<Value, fields::Refused>,
+) -> Result<Connection, DockerError> {
+    let body = call.body(BODY_MAX).await?;
+    let body: Map<String, Value> = serde_json::from_slice(&body)
+        .map_err(|error| DockerError::bad(format!("invalid JSON: {error}")))?;
+    serde_json::from_value(check(Value::Object(body))?)
+        .map_err(|error| DockerError::bad(format!("invalid connection: {error}")))
+}
+
+/// Waits until the guest of one that runs has the networks that the fleet gives it. Says on which a
+/// server of the building left it without an address: its node goes on asking, and sees to the
+/// others in between.
+async fn settle(call: &Call, id: ContainerId) -> Result<Vec<NetworkId>, DockerError> {
+    let fleet = call.newest();
+    // One that is paused follows once it goes on.
+    let Some(vm) = fleet.container(id).filter(|vm| !vm.is_paused()) else {
+        return Ok(Vec::new());
+    };
+    let VmState::Running { host, .. } = &vm.state else { return Ok(Vec::new()) };
+    let (Some(host), Some(attached)) = (fleet.host(*host), vm.spec.network.attachments()) else {
+        return Ok(Vec::new());
+    };
+    let networks = attached.nics.iter().map(|nic| nic.network).collect();
+    let request = StreamRequest::AwaitNics { container: id, epoch: vm.epoch, networks };
+    match call.docker.streams.carry_out(host, request).await {
+        // It ended meanwhile: its next run has them from the start.
+        Ok(())
+        | Err(StreamError::Refused(StreamRefusal::NotHere(_) | StreamRefusal::OtherEpoch(_))) => {
+            Ok(Vec::new())
+        }
+        Err(error) => {
+            let waits = without_address(&call.newest(), id);
+            let is_late = matches!(error, StreamError::Failed(_)) && !waits.is_empty();
+            if is_late { Ok(waits) } else { Err(error.into()) }
+        }
+    }
+}
+
+fn without_address(fleet: &Fleet, id: ContainerId) -> Vec<NetworkId> {
+    let own = fleet.container(id).and_then(|vm| vm.spec.network.attachments());
+    let nics = own.into_iter().flat_map(|own| &own.nics);
+    nics.filter(|nic| nic.address.is_unspecified()).map(|nic| nic.network).collect()
+}

@@ -1,0 +1,44 @@
+//! `docker network create`.
+
+use super::{BODY_MAX, attaching, expect_known};
+use crate::docker::answer::{self, Answer};
+use crate::docker::call::Call;
+use crate::docker::error::DockerError;
+use crate::docker::fields;
+use crate::docker::translate::network::{self, NetworkRequest};
+use berth_model::command::CommandBody;
+use berth_model::{NetworkId, Rejection};
+use berth_scheduler::SubmitError;
+use hyper::StatusCode;
+use serde_json::{Map, Value, json};
+
+pub async fn create(mut call: Call) -> Result<Answer, DockerError> {
+    let body = call.body(BODY_MAX).await?;
+    let body: Map<String, Value> = serde_json::from_slice(&body)
+        .map_err(|error| DockerError::bad(format!("invalid JSON: {error}")))?;
+    let request = NetworkRequest::read(fields::check_network_create(Value::Object(body))?)?;
+    let name = request.name.clone().unwrap_or_default();
+    if network::is_predefined(&name) {
+        return Err(DockerError::forbidden(format!(
+            "operation is not permitted on predefined {name} network"
+        )));
+    }
+    let id = NetworkId::random(&mut rand::rng());
+    let new = request.new_network(id)?;
+    let view = call.view().await?;
+    expect_known(&view)?;
+    if new.subnet.is_some() {
+        // Else it could take the addresses that `bridge` is to have.
+        attaching::make_default(&call, &view).await?;
+    }
+    match call.submit(view.endpoint, CommandBody::CreateNetwork(Box::new(new))).await {
+        Ok(_) => {
+            let shown = json!({"Id": id.to_string(), "Warning": ""});
+            Ok(answer::json(StatusCode::CREATED, &shown))
+        }
+        Err(SubmitError::Rejected(Rejection::NameTaken { .. })) => {
+            Err(DockerError::conflict(format!("network with name {name} already exists")))
+        }
+        Err(error) => Err(error.into()),
+    }
+}

@@ -1,0 +1,103 @@
+//! `docker network rm` and `docker network prune`.
+//!
+//! Promises: container networks stay, for operators made them.
+
+use super::expect_known;
+use crate::clock;
+use crate::docker::answer::{self, Answer};
+use crate::docker::call::{Call, View};
+use crate::docker::error::DockerError;
+use crate::docker::translate::filter::Filters;
+use crate::docker::translate::network::{self, Listed};
+use crate::docker::translate::{nic, time};
+use berth_model::command::CommandBody;
+use berth_model::{Bytes, Deed, Named, Network, NetworkId, Rejection, Told};
+use berth_scheduler::SubmitError;
+use hyper::StatusCode;
+use serde_json::json;
+
+const FILTERS: &[&str] = &["label", "label!", "until"];
+
+pub async fn delete(call: &Call) -> Result<Answer, DockerError> {
+    let view = call.view().await?;
+    expect_known(&view)?;
+    let fixed = |name: &str| {
+        DockerError::forbidden(format!("{name} is a pre-defined network and cannot be removed"))
+    };
+    // It is in no list here, and clients know it all the same.
+    if call.name == "host" {
+        return Err(fixed("host"));
+    }
+    let Listed { id, name, kept, .. } = view.network(&call.name)?;
+    if network::is_predefined(name) {
+        return Err(fixed(name));
+    }
+    if kept.is_some_and(|network| network.outer.is_some()) {
+        return Err(DockerError::forbidden(format!(
+            "{name} is a network of the building; whoever operates the hosts removes it: berth network delete"
+        )));
+    }
+    match call.submit(view.endpoint, CommandBody::RemoveNetwork { id }).await {
+        Ok(_) => Ok(answer::empty(StatusCode::NO_CONTENT)),
+        Err(SubmitError::Rejected(Rejection::InUse { .. })) => Err(in_use(call, id, name)),
+        Err(SubmitError::Rejected(Rejection::NoSuchNetwork(_))) => {
+            Err(DockerError::no_such_network(&call.name))
+        }
+        Err(error) => Err(error.into()),
+    }
+}
+
+fn in_use(call: &Call, id: NetworkId, name: &str) -> DockerError {
+    let fleet = call.newest();
+    let holders = fleet.network_users(id).filter(|vm| vm.state.holds_volumes());
+    let holders = holders.map(|vm| {
+        let endpoint = nic::endpoint_id(vm.id, id);
+        format!("name:\"{}\" id:\"{}\"", vm.name, &endpoint[..12])
+    });
+    let holders = holders.collect::<Vec<_>>().join(", ");
+    DockerError::forbidden(format!(
+        "error while removing network: network {name} has active endpoints ({holders})"
+    ))
+}
+
+pub async fn prune(call: &Call) -> Result<Answer, DockerError> {
+    let filters = Filters::parse(call.query.text("filters"), FILTERS)?;
+    let until = match filters.values("until") {
+        [] => None,
+        [one] => time::parse_past_ns("until", one, clock::now())?,
+        [..] => return Err(DockerError::bad("more than one until filter specified")),
+    };
+    let view = call.view().await?;
+    let goes = |network: &&Network| {
+        !network.is_default()
+            && network.outer.is_none()
+            && view.fleet.network_users(network.id).next().is_none()
+            && until.is_none_or(|until| network.meta.created_at.0 * 1_000_000 < until)
+            && filters.pass_labels(&network.meta.labels)
+    };
+    let networks: Vec<&Network> = view.fleet.networks_of(view.endpoint).filter(goes).collect();
+    let mut removed = Vec::new();
+    for network in networks {
+        let remove = CommandBody::RemoveNetwork { id: network.id };
+        match call.submit(view.endpoint, remove).await {
+            Ok(_) => removed.push(&network.name),
+            // Somebody began to use it, or removed it.
+            Err(SubmitError::Rejected(_)) => {}
+            Err(error) => return Err(error.into()),
+        }
+    }
+    // A cell that knows no networks could not read what is told of them.
+    if removed.is_empty() {
+        return Ok(answer::json(StatusCode::OK, &json!({"NetworksDeleted": null})));
+    }
+    tell(call, &view).await;
+    Ok(answer::json(StatusCode::OK, &json!({"NetworksDeleted": removed})))
+}
+
+/// A prune is about no single one.
+async fn tell(call: &Call, view: &View) {
+    let id = NetworkId::from_bytes([0; 32]);
+    let subject = Named::Network { id, name: String::new(), container: None, outer: false };
+    let told = Told { subject, deed: Deed::Pruned { reclaimed: Bytes::ZERO } };
+    call.docker.teller.tell_all(&call.caller, view.endpoint, told).await;
+}

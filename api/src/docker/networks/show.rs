@@ -1,0 +1,45 @@
+//! `docker network ls` and `inspect`.
+
+use crate::docker::answer::{self, Answer};
+use crate::docker::call::{Call, View};
+use crate::docker::error::DockerError;
+use crate::docker::translate::filter::Filters;
+use crate::docker::translate::network::{self, Listed};
+use berth_model::{ContainerVm, Timestamp, VmState};
+use hyper::StatusCode;
+use serde_json::Value;
+
+pub async fn list(call: &Call) -> Result<Answer, DockerError> {
+    let filters = Filters::parse(call.query.text("filters"), network::FILTERS)?;
+    let view = call.view().await?;
+    let mut shown = Vec::new();
+    for network in view.networks() {
+        let is_used = view.fleet.network_users(network.id).next().is_some();
+        if network.passes(&filters, is_used)? {
+            shown.push(show(&view, &network, std::iter::empty()));
+        }
+    }
+    Ok(answer::json(StatusCode::OK, &Value::Array(shown)))
+}
+
+pub async fn inspect(call: &Call) -> Result<Answer, DockerError> {
+    let view = call.view().await?;
+    if !matches!(call.query.text("scope"), "" | "local") {
+        return Err(DockerError::no_such_network(&call.name));
+    }
+    let network = view.network(&call.name)?;
+    let runs = |vm: &&ContainerVm| matches!(vm.state, VmState::Running { .. });
+    let running = view.fleet.containers_of(view.endpoint).filter(runs);
+    let shown = show(&view, &network, running.filter(|vm| network.has(vm)));
+    Ok(answer::json(StatusCode::OK, &shown))
+}
+
+fn show<'a>(
+    view: &View,
+    network: &Listed<'_>,
+    running: impl Iterator<Item = &'a ContainerVm>,
+) -> Value {
+    let endpoint = view.fleet.endpoint(view.endpoint);
+    let created = endpoint.map_or(Timestamp(0), |endpoint| endpoint.meta.created_at);
+    network.show(created, running)
+}

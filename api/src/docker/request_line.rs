@@ -1,0 +1,248 @@
+//! Request lines as Docker Engine takes them: with quotes and angle brackets as they are, such as
+//! `GET /containers/json?filters={"status":["running"]}`. HTTP wants them percent-encoded, and
+//! hyper refuses a request where they are not.
+//!
+//! ```text
+//!  client ──► Lenient: `"` in a request line becomes `%22` ──► hyper ──► call
+//!                ▲                                                        │
+//!                └──── answered, and so long was the request's body ◄─────┘
+//! ```
+//! Promises: nothing is changed but request lines: no header, no body, and nothing on a connection
+//! that has left HTTP.
+//!
+//! Does not: find the request line behind a body without a length, or one that was sent before the
+//! last answer. From there on the request lines of that connection stay as they are.
+
+use bytes::Bytes;
+use percent_encoding::percent_encode_byte;
+use std::io::{IoSlice, Result};
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::sync::mpsc;
+
+/// What hyper refuses in a query, and Docker Engine takes.
+const REFUSED: &[u8] = b"\"<>";
+
+/// A connection whose request lines hyper takes.
+pub struct Lenient<S> {
+    io: S,
+    place: Place,
+    answered: mpsc::Receiver<Option<u64>>,
+    /// Read and altered, and longer than there was room.
+    held: Bytes,
+}
+
+/// Is told of each request that was answered, if another may follow on its connection.
+#[derive(Clone)]
+pub struct Answered(mpsc::Sender<Option<u64>>);
+
+/// Where the next byte of a connection stands.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Place {
+    /// So many bytes before a request, where empty lines may come too.
+    Before(u64),
+    RequestLine,
+    Header,
+    /// Where a header begins, or the head ends.
+    NextHeader,
+    /// So many bytes behind the head of a request that is not answered yet.
+    Behind(u64),
+    Unknown,
+}
+
+pub fn lenient<S>(io: S) -> (Lenient<S>, Answered) {
+    let (sender, answered) = mpsc::channel(1);
+    let lenient = Lenient { io, place: Place::Before(0), answered, held: Bytes::new() };
+    (lenient, Answered(sender))
+}
+
+impl Answered {
+    /// `length`: of the request's body, if it was known before its end.
+    pub fn tell(&self, length: Option<u64>) {
+        // No room is left only where requests come before answers, and there the place is lost.
+        let _told = self.0.try_send(length);
+    }
+}
+
+impl Place {
+    /// Goes past `bytes`; returns them altered if hyper would refuse them.
+    pub fn pass(&mut self, bytes: &[u8]) -> Option<Vec<u8>> {
+        let mut refused = Vec::new();
+        let mut at = 0;
+        while at < bytes.len() {
+            let (byte, left) = (bytes[at], bytes.len() - at);
+            let ends_line = byte == b'\n';
+            let (next, passed) = match *self {
+                Place::Before(0) if ends_line || byte == b'\r' => (Place::Before(0), 1),
+                Place::Before(0) => (Place::RequestLine, 0),
+                Place::Before(count) => {
+                    let passed = usize::try_from(count).map_or(left, |count| count.min(left));
+                    (Place::Before(count - passed as u64), passed)
+                }
+                Place::RequestLine | Place::Header if ends_line => (Place::NextHeader, 1),
+                Place::RequestLine => {
+                    if REFUSED.contains(&byte) {
+                        refused.push(at);
+                    }
+                    (Place::RequestLine, 1)
+                }
+                Place::NextHeader if ends_line => (Place::Behind(0), 1),
+                Place::NextHeader if byte == b'\r' => (Place::NextHeader, 1),
+                Place::NextHeader | Place::Header => (Place::Header, 1),
+                Place::Behind(count) => (Place::Behind(count + left as u64), left),
+                Place::Unknown => (Place::Unknown, left),
+            };
+            *self = next;
+            at += passed;
+        }
+        if refused.is_empty() { None } else { Some(encode(bytes, &refused)) }
+    }
+
+    /// The request is answered whose body was so long.
+    fn answered(&mut self, length: Option<u64>) {
+        let left = match *self {
+            Place::Behind(count) => length.and_then(|length| length.checked_sub(count)),
+            Place::Before(_)
+            | Place::RequestLine
+            | Place::Header
+            | Place::NextHeader
+            | Place::Unknown => None,
+        };
+        *self = left.map_or(Place::Unknown, Place::Before);
+    }
+}
+
+/// `bytes` with those at `places` percent-encoded.
+fn encode(bytes: &[u8], places: &[usize]) -> Vec<u8> {
+    let mut encoded = Vec::with_capacity(bytes.len() + 2 * places.len());
+    let mut from = 0;
+    for &place in places {
+        encoded.extend_from_slice(&bytes[from..place]);
+        encoded.extend_from_slice(percent_encode_byte(bytes[place]).as_bytes());
+        from = place + 1;
+    }
+    encoded.extend_from_slice(&bytes[from..]);
+    encoded
+}
+
+impl<S: AsyncRead + Unpin> AsyncRead for Lenient<S> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        room: &mut ReadBuf<'_>,
+    ) -> Poll<Result<()>> {
+        let this = self.get_mut();
+        if this.held.is_empty() {
+            if let Ok(length) = this.answered.try_recv() {
+                this.place.answered(length);
+            }
+            let before = room.filled().len();
+            ready!(Pin::new(&mut this.io).poll_read(context, room))?;
+            let Some(altered) = this.place.pass(&room.filled()[before..]) else {
+                return Poll::Ready(Ok(()));
+            };
+            room.set_filled(before);
+            this.held = altered.into();
+        }
+        let count = this.held.len().min(room.remaining());
+        room.put_slice(&this.held.split_to(count));
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl<S: AsyncWrite + Unpin> AsyncWrite for Lenient<S> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<Result<usize>> {
+        Pin::new(&mut self.get_mut().io).poll_write(context, bytes)
+    }
+
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        pieces: &[IoSlice<'_>],
+    ) -> Poll<Result<usize>> {
+        Pin::new(&mut self.get_mut().io).poll_write_vectored(context, pieces)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.io.is_write_vectored()
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Result<()>> {
+        Pin::new(&mut self.get_mut().io).poll_flush(context)
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Result<()>> {
+        Pin::new(&mut self.get_mut().io).poll_shutdown(context)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, duplex};
+
+    const QUOTED: &str = "GET /a?b=\"<c>\" HTTP/1.1\r\nIf-Match: \"d\"\r\n\r\n";
+    const ENCODED: &str = "GET /a?b=%22%3Cc%3E%22 HTTP/1.1\r\nIf-Match: \"d\"\r\n\r\n";
+    const POST: &str = "POST /a HTTP/1.1\r\nContent-Length: 3\r\n\r\n\"\n\"";
+
+    /// What hyper reads of `pieces`. Each comes after the answer to the one before, with the length
+    /// of that one's body.
+    async fn check(pieces: &[(&str, Option<u64>)], expected: &[&str]) {
+        let (mut client, server) = duplex(1 << 10);
+        let (mut lenient, answered) = lenient(server);
+        for ((piece, length), expected) in pieces.iter().zip(expected) {
+            client.write_all(piece.as_bytes()).await.unwrap();
+            let mut read = vec![0; expected.len()];
+            // Less room than there are bytes.
+            for part in read.chunks_mut(7) {
+                lenient.read_exact(part).await.unwrap();
+            }
+            assert_eq!(String::from_utf8_lossy(&read), *expected);
+            answered.tell(*length);
+        }
+        drop(client);
+        assert_eq!(lenient.read(&mut [0; 9]).await.unwrap(), 0, "all was read");
+    }
+
+    #[tokio::test]
+    async fn every_request_line_of_a_connection_is_encoded_and_nothing_else() {
+        let pieces = [(QUOTED, Some(0)), (POST, Some(3)), (QUOTED, Some(0)), (QUOTED, Some(0))];
+        check(&pieces, &[ENCODED, POST, ENCODED, ENCODED]).await;
+        let (late, expected) = (["\r\n\r\n", QUOTED].concat(), ["\r\n\r\n", ENCODED].concat());
+        check(&[(late.as_str(), Some(0))], &[expected.as_str()]).await;
+    }
+
+    #[tokio::test]
+    async fn a_request_line_is_found_behind_a_body_that_comes_after_its_answer() {
+        let (head, body) = POST.split_at(POST.len() - 2);
+        let both = [body, QUOTED].concat();
+        let expected = [body, ENCODED].concat();
+        check(&[(head, Some(3)), (both.as_str(), Some(0))], &[head, expected.as_str()]).await;
+    }
+
+    #[tokio::test]
+    async fn where_the_next_request_begins_is_not_guessed() {
+        let chunked = "POST /a HTTP/1.1\r\n\r\n1\r\n\"\r\n0\r\n\r\n";
+        check(&[(chunked, None), (QUOTED, Some(0)), (POST, Some(3))], &[chunked, QUOTED, POST])
+            .await;
+        let early = [POST, QUOTED].concat();
+        check(&[(early.as_str(), Some(3)), (QUOTED, Some(0))], &[early.as_str(), QUOTED]).await;
+    }
+
+    #[tokio::test]
+    async fn what_follows_a_request_without_an_answer_is_left_alone() {
+        let (mut client, server) = duplex(1 << 10);
+        let (mut lenient, _answered) = lenient(server);
+        let sent = ["POST /attach HTTP/1.1\r\n\r\n", QUOTED, QUOTED].concat();
+        client.write_all(sent.as_bytes()).await.unwrap();
+        drop(client);
+        let mut read = String::new();
+        lenient.read_to_string(&mut read).await.unwrap();
+        assert_eq!(read, sent);
+    }
+}

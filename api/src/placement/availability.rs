@@ -1,0 +1,199 @@
+//! The availability policy of a cluster, and its brake.
+//!
+//! Promises: a change keeps what it does not name, also what another client changed a moment before.
+
+use super::call::Call;
+use super::clusters::gone;
+use super::errors::{Kind, Problem};
+use super::operation::{Answer, Body, Content, Operation, Verb, handler, schema_of};
+use super::page::revision;
+use super::parameter::{CHANGE, Parameter, READ, WRITE, fields};
+use super::wish::{Wish, condition, done, newest, reading, shown};
+use super::{lookup, show};
+use crate::access::Need;
+use actix_web::HttpResponse;
+use actix_web::http::StatusCode;
+use berth_model::availability::{AvailabilityPolicy, Balancing, MigrationLimits};
+use berth_model::command::{CommandBody, Condition};
+use berth_model::event::Subject;
+use berth_model::view::{AvailabilityPatch, AvailabilityView, bounds};
+use berth_model::{Access, Bytes, ClusterId, EndpointId};
+use std::net::SocketAddr;
+
+/// How often a change is made anew when somebody else was faster.
+const TRIES: u32 = 5;
+const STEP: &str = "set availability";
+
+const NAME: Parameter =
+    Parameter::path("cluster", bounds::NAME, "Name or id of a cluster.", "main");
+
+const ONE: Answer = Answer {
+    status: 200,
+    summary: "The policy, and whether the cluster is braked.",
+    content: &[Content::Json(schema_of::<AvailabilityView>)],
+    etag: true,
+};
+
+const ARM: Operation = Operation {
+    verb: Verb::Post,
+    path: "/v1/clusters/{cluster}/availability/arm",
+    id: "armCluster",
+    needs: Need::Cell(Access::Operator),
+    tag: "availability",
+    summary: "Has what lost hosts ran started elsewhere.",
+    parameters: &[&[NAME], CHANGE],
+    body: None,
+    answers: &[ONE],
+    problems: &[Kind::Conflict],
+    links: &[],
+    handler: handler!(arm),
+};
+
+pub const OPERATIONS: &[Operation] = &[
+    Operation {
+        verb: Verb::Get,
+        path: "/v1/clusters/{cluster}/availability",
+        id: "getAvailability",
+        needs: Need::Cell(Access::Viewer),
+        tag: "availability",
+        summary: "How a cluster meets the loss of hosts, and how it moves what runs.",
+        parameters: &[&[NAME, fields(schema_of::<AvailabilityView>)], READ],
+        body: None,
+        answers: &[ONE],
+        problems: &[],
+        links: &[],
+        handler: handler!(get),
+    },
+    Operation {
+        verb: Verb::Patch,
+        path: "/v1/clusters/{cluster}/availability",
+        id: "patchAvailability",
+        needs: Need::Cell(Access::Admin),
+        tag: "availability",
+        summary: "Changes that; what is not said stays as it is.",
+        parameters: &[&[NAME], CHANGE],
+        body: Some(Body {
+            schema: schema_of::<AvailabilityPatch>,
+            required: true,
+            example: r#"{"isolation": "power-off", "isolation_addresses": ["192.0.2.1:22"]}"#,
+        }),
+        answers: &[ONE],
+        problems: &[Kind::Contradiction, Kind::Conflict],
+        links: &[],
+        handler: handler!(patch),
+    },
+    ARM,
+    Operation {
+        path: "/v1/clusters/{cluster}/availability/disarm",
+        id: "disarmCluster",
+        summary: "Has hosts watched and incidents recorded, but nothing more fenced.",
+        handler: handler!(disarm),
+        ..ARM
+    },
+    Operation {
+        path: "/v1/clusters/{cluster}/availability/release-brake",
+        id: "releaseBrake",
+        summary: "Lets a cluster that lost many hosts at once start what they ran elsewhere.",
+        parameters: &[&[NAME], WRITE],
+        handler: handler!(release_brake),
+        ..ARM
+    },
+];
+
+async fn get(call: Call) -> Result<HttpResponse, Problem> {
+    let reading = reading(&call).await?;
+    let fleet = &reading.fleet;
+    let view = show::availability(fleet, lookup::cluster(fleet, call.path("cluster"))?);
+    // Its brake changes with its hosts, so the fleet's revision is the resource's.
+    Ok(shown(&call, &reading, &revision(fleet, fleet.index()).0, &view))
+}
+
+async fn patch(call: Call) -> Result<HttpResponse, Problem> {
+    change(&call, &call.body()?).await
+}
+
+async fn arm(call: Call) -> Result<HttpResponse, Problem> {
+    change(&call, &AvailabilityPatch { armed: Some(true), ..AvailabilityPatch::default() }).await
+}
+
+async fn disarm(call: Call) -> Result<HttpResponse, Problem> {
+    change(&call, &AvailabilityPatch { armed: Some(false), ..AvailabilityPatch::default() }).await
+}
+
+async fn release_brake(call: Call) -> Result<HttpResponse, Problem> {
+    let wish = Wish::read(&call);
+    let cluster = lookup::cluster(&reading(&call).await?.fleet, call.path("cluster"))?.id;
+    let release = CommandBody::ReleaseBrake { cluster };
+    wish.submit(&call.api, EndpointId::SYSTEM, "release brake", release).await?;
+    answer(&call, cluster)
+}
+
+async fn change(call: &Call, patch: &AvailabilityPatch) -> Result<HttpResponse, Problem> {
+    let wish = Wish::read(call);
+    for _ in 0..TRIES {
+        let fleet = reading(call).await?.fleet;
+        let found = lookup::cluster(&fleet, call.path("cluster"))?;
+        let (cluster, modified) = (found.id, found.meta.modified);
+        let subject = Subject::Cluster(cluster);
+        let asked = condition(call, &fleet, subject, modified)?;
+        let is_ours = asked.is_none();
+        let on = asked.or(Some(Condition { subject, modified }));
+        let policy = Box::new(patched(fleet.availability_policy(cluster), patch)?);
+        let set = CommandBody::SetAvailability { cluster, policy };
+        match wish.submit_if(&call.api, EndpointId::SYSTEM, STEP, on, set).await {
+            Ok(_) => return answer(call, cluster),
+            Err(problem) if problem.kind == Kind::ConditionFailed && is_ours => {}
+            Err(problem) => return Err(problem),
+        }
+    }
+    Err(Problem::new(Kind::Conflict, "others change the cluster all the time; try again"))
+}
+
+fn answer(call: &Call, cluster: ClusterId) -> Result<HttpResponse, Problem> {
+    let fleet = newest(&call.api);
+    let view = show::availability(&fleet, fleet.cluster(cluster).ok_or_else(|| gone("cluster"))?);
+    Ok(done(StatusCode::OK, &revision(&fleet, fleet.index()).0, &view))
+}
+
+fn patched(
+    held: &AvailabilityPolicy,
+    patch: &AvailabilityPatch,
+) -> Result<AvailabilityPolicy, Problem> {
+    let AvailabilityPolicy { migration, balancing, .. } = held;
+    let bandwidth = patch.migration_bandwidth_bytes.map(|said| said.map(Bytes));
+    Ok(AvailabilityPolicy {
+        armed: patch.armed.unwrap_or(held.armed),
+        lease_seconds: patch.lease_seconds.unwrap_or(held.lease_seconds),
+        unheard_seconds: patch.unheard_seconds.unwrap_or(held.unheard_seconds),
+        isolation: patch.isolation.unwrap_or(held.isolation),
+        isolation_addresses: match &patch.isolation_addresses {
+            Some(texts) => texts.iter().map(|text| address(text)).collect::<Result<_, _>>()?,
+            None => held.isolation_addresses.clone(),
+        },
+        restarts_per_host: patch.restarts_per_host.unwrap_or(held.restarts_per_host),
+        restarts_per_datastore: patch.restarts_per_datastore.unwrap_or(held.restarts_per_datastore),
+        shutdown: patch.shutdown.unwrap_or(held.shutdown),
+        move_back: patch.move_back.unwrap_or(held.move_back),
+        migration: MigrationLimits {
+            per_host: patch.migrations_per_host.unwrap_or(migration.per_host),
+            per_datastore: patch.migrations_per_datastore.unwrap_or(migration.per_datastore),
+            per_cluster: patch.migrations_per_cluster.unwrap_or(migration.per_cluster),
+            bandwidth: bandwidth.unwrap_or(migration.bandwidth),
+            seconds: patch.migration_seconds.unwrap_or(migration.seconds),
+        },
+        balancing: Balancing {
+            mode: patch.balancing.unwrap_or(balancing.mode),
+            goal: patch.balancing_goal.unwrap_or(balancing.goal),
+            threshold: patch.balancing_threshold.unwrap_or(balancing.threshold),
+            hold_seconds: patch.balancing_hold_seconds.unwrap_or(balancing.hold_seconds),
+            moves_per_hour: patch.balancing_moves_per_hour.unwrap_or(balancing.moves_per_hour),
+        },
+    })
+}
+
+fn address(text: &str) -> Result<SocketAddr, Problem> {
+    text.parse().map_err(|_| {
+        let detail = format!("isolation_addresses: `{text}` is no address with a port");
+        Problem::new(Kind::Invalid, detail).at("isolation_addresses")
+    })
+}

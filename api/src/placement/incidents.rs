@@ -1,0 +1,140 @@
+//! Incidents: what became of hosts that fell silent; and an operator's word that one is off.
+
+use super::call::Call;
+use super::clusters::gone;
+use super::errors::{Kind, Problem};
+use super::operation::{Answer, Content, Operation, Verb, handler, schema_of};
+use super::page::{Page, revision};
+use super::parameter::{LIST, Parameter, READ, Shape, WRITE, fields, named};
+use super::wish::{Wish, done, newest, reading, shown};
+use super::{lookup, show};
+use crate::access::Need;
+use actix_web::HttpResponse;
+use actix_web::http::StatusCode;
+use berth_model::availability::{Incident, Proof};
+use berth_model::command::CommandBody;
+use berth_model::view::{IncidentView, ListView, bounds};
+use berth_model::{Access, EndpointId};
+use std::collections::BTreeMap;
+
+const NUMBER: Parameter = Parameter::path("incident", bounds::NUMBER, "Its number.", "1");
+/// A silent one, so that the example can be tried.
+const SILENT: Parameter = Parameter::path("host", bounds::NAME, "Name or id of a host.", "dead");
+
+const ONE: Answer = Answer {
+    status: 200,
+    summary: "The incident.",
+    content: &[Content::Json(schema_of::<IncidentView>)],
+    etag: true,
+};
+
+pub const OPERATIONS: &[Operation] = &[
+    Operation {
+        verb: Verb::Get,
+        path: "/v1/incidents",
+        id: "listIncidents",
+        needs: Need::Cell(Access::Viewer),
+        tag: "availability",
+        summary: "Incidents, the oldest first: those that are open, and the last 1,024 others.",
+        parameters: &[
+            LIST,
+            &[
+                named("cluster", "In this cluster alone.", "main"),
+                named("host", "Of the hosts that had this name or id alone.", "dead"),
+                Parameter::query("state", Shape::Word(&["open", "closed"]), "In this state alone."),
+                fields(schema_of::<IncidentView>),
+            ],
+        ],
+        body: None,
+        answers: &[Answer {
+            status: 200,
+            summary: "A page of incidents.",
+            content: &[Content::Json(schema_of::<ListView<IncidentView>>)],
+            etag: true,
+        }],
+        problems: &[Kind::NotFound],
+        links: &[],
+        handler: handler!(list),
+    },
+    Operation {
+        verb: Verb::Get,
+        path: "/v1/incidents/{incident}",
+        id: "getIncident",
+        needs: Need::Cell(Access::Viewer),
+        tag: "availability",
+        summary: "One silence of a host: what was found, and what became of each run there.",
+        parameters: &[&[NUMBER, fields(schema_of::<IncidentView>)], READ],
+        body: None,
+        answers: &[ONE],
+        problems: &[],
+        links: &[],
+        handler: handler!(get),
+    },
+    Operation {
+        verb: Verb::Post,
+        path: "/v1/hosts/{host}/fence",
+        id: "fenceHost",
+        needs: Need::Cell(Access::Operator),
+        tag: "availability",
+        summary: "Vouches that a silent host is off, so that what it ran starts elsewhere without \
+                  other proof. If it is not off, two may write one volume.",
+        parameters: &[&[SILENT], WRITE],
+        body: None,
+        answers: &[ONE],
+        problems: &[Kind::Conflict, Kind::Contradiction],
+        links: &[],
+        handler: handler!(fence),
+    },
+];
+
+async fn list(call: Call) -> Result<HttpResponse, Problem> {
+    let reading = reading(&call).await?;
+    let fleet = &reading.fleet;
+    let cluster = call.text("cluster").map(|name| lookup::cluster(fleet, name)).transpose()?;
+    let wanted = |one: &&Incident| {
+        // The record outlives its host.
+        let is_of = |host: &str| one.host_name == host || host.parse().ok() == Some(one.host);
+        cluster.is_none_or(|cluster| cluster.id == one.cluster)
+            && call.text("host").is_none_or(is_of)
+            && call.text("state").is_none_or(|state| (state == "open") == one.is_open())
+    };
+    let unlabelled = BTreeMap::new();
+    let list = Page::read(&call, fleet)?.of(
+        fleet,
+        fleet.incidents().filter(wanted),
+        |one| format!("{:020}", one.number),
+        |one| fleet.host(one.host).map_or(&unlabelled, |host| &host.facts.labels),
+        |one| show::incident(fleet, one),
+    );
+    Ok(shown(&call, &reading, &list.revision.0, &list))
+}
+
+async fn get(call: Call) -> Result<HttpResponse, Problem> {
+    let reading = reading(&call).await?;
+    let (fleet, number) = (&reading.fleet, call.path("incident"));
+    let found = call.number("incident").and_then(|number| fleet.incident(number));
+    let found = found.ok_or_else(|| Problem::not_found(format!("no incident {number}")))?;
+    Ok(shown(&call, &reading, &revision(fleet, fleet.index()).0, &show::incident(fleet, found)))
+}
+
+async fn fence(call: Call) -> Result<HttpResponse, Problem> {
+    const STEP: &str = "fence";
+    let wish = Wish::read(&call);
+    let fleet = reading(&call).await?.fleet;
+    let host = lookup::host(&fleet, call.path("host"))?;
+    // The word was given for one silence: a request that comes again does not mean the next.
+    let mut its_own = fleet.incidents().rev().filter(|one| one.host == host.id);
+    let done_before = its_own.find(|one| one.off == Some(Proof::Operator));
+    let done_before = done_before.filter(|_| wish.has_done(&fleet, STEP));
+    let incident = done_before.or(fleet.incident_of(host.id)).map(|one| one.number);
+    let incident = incident.ok_or_else(|| {
+        let detail = format!("{} has no incident; only a silent host is fenced", host.facts.name);
+        Problem::new(Kind::Conflict, detail)
+    })?;
+    let declare = CommandBody::DeclareDead { incident, proof: Proof::Operator };
+    wish.submit(&call.api, EndpointId::SYSTEM, STEP, declare).await?;
+    tracing::warn!(host = %host.id, incident, by = ?wish.principal, "a host is said to be off");
+    let fleet = newest(&call.api);
+    let view = show::incident(&fleet, fleet.incident(incident).ok_or_else(|| gone("incident"))?);
+    Ok(done(StatusCode::OK, &revision(&fleet, fleet.index()).0, &view))
+}

@@ -1,0 +1,186 @@
+//! Incidents, and what hosts, clusters and container VMs show of them.
+
+use super::{cell_name, cluster_name, datastore_name, host_name, meta};
+use berth_model::availability::witness::{LeaseSeen, Standing};
+use berth_model::availability::{Casualty, Evidence, Fate, Incident, Milestone, Proof};
+use berth_model::view::{
+    AvailabilityPolicyView, AvailabilityView, CasualtyView, EvidenceView, IncidentView,
+    LeftRunView, LossView, MilestoneView,
+};
+use berth_model::{Cluster, ContainerId, ContainerVm, Timestamp, VmState};
+use berth_scheduler::Fleet;
+
+pub fn availability(fleet: &Fleet, cluster: &Cluster) -> AvailabilityView {
+    let silent = fleet.silences().filter(|incident| incident.cluster == cluster.id);
+    let mut silent_hosts: Vec<String> = silent.map(|one| one.host_name.clone()).collect();
+    silent_hosts.sort();
+    AvailabilityView {
+        id: cluster.id.to_string(),
+        cluster: cluster.name.clone(),
+        meta: meta(fleet, &cluster.meta),
+        policy: AvailabilityPolicyView::of(fleet.availability_policy(cluster.id)),
+        braked_since_ms: fleet.braked_since(cluster.id).map(|since| since.0),
+        silent_hosts,
+    }
+}
+
+pub fn incident(fleet: &Fleet, incident: &Incident) -> IncidentView {
+    let casualties = incident.casualties.iter();
+    let runs = incident.ended.is_none().then(|| fleet.placed_on(incident.host));
+    let left = runs.into_iter().flatten().filter(|vm| !incident.casualties.contains_key(&vm.id));
+    let left = left.map(|vm| LeftRunView {
+        id: vm.id.to_string(),
+        name: vm.name.clone(),
+        reason: why_left(fleet, incident, vm),
+    });
+    IncidentView {
+        cell: cell_name(fleet),
+        number: incident.number,
+        host: incident.host_name.clone(),
+        cluster: cluster_name(fleet, incident.cluster),
+        open: incident.is_open(),
+        began_at_ms: incident.began.0,
+        ended_at_ms: incident.ended.map(|at| at.0),
+        finding: incident.finding,
+        found_at_ms: incident.found_at.0,
+        evidence: evidence(fleet, incident),
+        off: incident.off.map(|proof| proof.name().to_owned()),
+        timeline: incident.timeline.iter().map(|(at, what)| milestone(fleet, *at, *what)).collect(),
+        casualties: casualties.map(|(id, one)| casualty(fleet, incident, *id, one)).collect(),
+        left: left.collect(),
+    }
+}
+
+pub(super) fn evidence(fleet: &Fleet, incident: &Incident) -> Vec<EvidenceView> {
+    let shown = |seen: &Evidence| {
+        let (lease, says) = match seen.lease {
+            LeaseSeen::Missing => ("missing", None),
+            LeaseSeen::Stale => ("stale", None),
+            LeaseSeen::Ended => ("ended", None),
+            LeaseSeen::Renewed(Standing::Connected) => ("renewed", Some("connected")),
+            LeaseSeen::Renewed(Standing::Partitioned) => ("renewed", Some("partitioned")),
+            LeaseSeen::Renewed(Standing::Isolated) => ("renewed", Some("isolated")),
+            LeaseSeen::Renewed(Standing::AgentDown) => ("renewed", Some("agent-down")),
+        };
+        EvidenceView {
+            witness: host_name(fleet, seen.witness),
+            datastore: datastore_name(fleet, seen.datastore),
+            lease: lease.to_owned(),
+            says: says.map(str::to_owned),
+        }
+    };
+    incident.evidence.iter().map(shown).collect()
+}
+
+pub(super) fn last_loss(fleet: &Fleet, id: ContainerId) -> Option<LossView> {
+    let (incident, casualty) = fleet.last_loss_of(id)?;
+    Some(LossView {
+        incident: incident.number,
+        host: incident.host_name.clone(),
+        at_ms: incident.began.0,
+        fate: fate_name(casualty.fate).to_owned(),
+        fresh_delta: casualty.fresh_delta,
+    })
+}
+
+/// Its own reason first: to arm the cluster or to release its brake would not change that.
+fn why_left(fleet: &Fleet, incident: &Incident, vm: &ContainerVm) -> String {
+    if let Err(hindrance) = fleet.rescue(incident, vm) {
+        return hindrance.to_string();
+    }
+    let is_ordered = incident.off == Some(Proof::Operator);
+    let reason = if fleet.roll_call().is_some() {
+        "the restored cell waits for its hosts"
+    } else if !is_ordered && !fleet.availability_policy(incident.cluster).armed {
+        "its cluster is disarmed; `berth ha arm` ends that"
+    } else if !is_ordered && fleet.is_braked(incident.cluster) {
+        "its cluster is braked; `berth ha release-brake` ends that"
+    } else {
+        "it is fenced once the leader sees that the finding still holds"
+    };
+    reason.to_owned()
+}
+
+fn milestone(fleet: &Fleet, at: Timestamp, milestone: Milestone) -> MilestoneView {
+    let (what, summary) = match milestone {
+        Milestone::Found(finding) => ("found", format!("the host is {}", finding.name())),
+        Milestone::Fenced { runs } => ("decided", format!("{} to end", count(runs))),
+        Milestone::Proved { proof, runs } => {
+            ("fenced", format!("{} ended: {}", count(runs), in_words(fleet, proof)))
+        }
+        Milestone::Recovered => ("recovered", "each runs again, or stays down".to_owned()),
+        Milestone::Returned => ("returned", "the host is heard again".to_owned()),
+        Milestone::Removed => ("removed", "the host is forgotten".to_owned()),
+        Milestone::DatastoreLost(datastore) => {
+            ("found", format!("the host has lost datastore {}", datastore_name(fleet, datastore)))
+        }
+        Milestone::Cleared => ("cleared", "no run on the host lacks a datastore".to_owned()),
+        Milestone::FellSilent => ("silent", "the host is silent; see its next incident".to_owned()),
+    };
+    MilestoneView { at_ms: at.0, what: what.to_owned(), summary }
+}
+
+fn count(runs: u32) -> String {
+    if runs == 1 { "1 run".to_owned() } else { format!("{runs} runs") }
+}
+
+fn in_words(fleet: &Fleet, proof: Proof) -> String {
+    let words = match proof {
+        Proof::LeaseEnded(datastore) => {
+            return format!("the lease on {} is over", datastore_name(fleet, datastore));
+        }
+        Proof::Obeyed => "the host's keeper says so",
+        Proof::Command => "the host's fence command succeeded",
+        Proof::Operator => "an operator says that the host is off",
+        Proof::Timer => "so it is assumed, after so long a silence",
+        Proof::Reported => "the host's node says so",
+    };
+    words.to_owned()
+}
+
+fn casualty(fleet: &Fleet, incident: &Incident, id: ContainerId, one: &Casualty) -> CasualtyView {
+    let restarted_on = if let Fate::Restarted { host } = one.fate { Some(host) } else { None };
+    CasualtyView {
+        id: id.to_string(),
+        name: one.name.clone(),
+        epoch: one.epoch.0,
+        fate: fate_name(one.fate).to_owned(),
+        detected_at_ms: incident.began.0,
+        decided_at_ms: one.decided.0,
+        fenced_at_ms: one.proof.map(|(_, at)| at.0),
+        proof: one.proof.map(|(proof, _)| proof.name().to_owned()),
+        restarted_at_ms: restarted_on.map(|_| one.since.0),
+        restarted_on: restarted_on.map(|host| host_name(fleet, host)),
+        waits: fleet.container(id).and_then(|vm| waits(vm, one)),
+        fresh_delta: one.fresh_delta,
+        overlapped_until_ms: one.overlapped_until.map(|at| at.0),
+    }
+}
+
+fn waits(vm: &ContainerVm, casualty: &Casualty) -> Option<String> {
+    match (casualty.fate, &vm.state) {
+        (Fate::Fenced, _) => Some("nothing proves yet that it has ended".to_owned()),
+        (Fate::Queued, _) => Some("others come first".to_owned()),
+        (Fate::Restarting { .. }, VmState::Waiting { refused: Some(explanation), .. }) => {
+            Some(explanation.to_string())
+        }
+        (Fate::Restarting { failures: failures @ 1.. }, VmState::Exited { exit, .. }) => {
+            Some(format!("start {failures} failed: {}", exit.error))
+        }
+        (Fate::Restarting { failures }, _) if casualty.is_locked_out => Some(format!(
+            "start {failures} failed: a disk is still locked, as its datastore keeps the locks of \
+             a lost host; it is tried until the disk is free"
+        )),
+        (Fate::Restarting { .. } | Fate::Restarted { .. } | Fate::Ended, _) => None,
+    }
+}
+
+const fn fate_name(fate: Fate) -> &'static str {
+    match fate {
+        Fate::Fenced => "fencing",
+        Fate::Queued => "queued",
+        Fate::Restarting { .. } => "restarting",
+        Fate::Restarted { .. } => "restarted",
+        Fate::Ended => "ended",
+    }
+}

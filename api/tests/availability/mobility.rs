@@ -1,0 +1,143 @@
+//! Migrations, drains and balancing, on played nodes that hand runs over at once.
+
+use super::*;
+use berth_client::view::{HostPatch, MigrationsView};
+use berth_client::view::{LeavingState, MigrationRequest, MigrationView, ShutdownRequest};
+use berth_model::availability::ShutdownPolicy;
+use berth_model::mobility::{Cause, Manner};
+
+async fn join(cell: &Cell, number: usize) -> node::Node {
+    let mut facts = node::facts(number, SMALL);
+    facts.labels.extend(node::migration_labels());
+    cell.join(facts).await
+}
+
+/// `host-1` with an image.
+async fn begin(cell: &Cell) -> Client {
+    join(cell, 1).await;
+    cell.load_busybox().await;
+    client(cell)
+}
+
+fn only(answer: Result<MigrationsView, ClientError>) -> MigrationView {
+    let [one] = answer.unwrap().migrations.try_into().unwrap();
+    one
+}
+
+#[test]
+fn a_container_vm_moves_live_with_its_run_and_cold_with_another() {
+    with_cell(0, |cell| async move {
+        let client = begin(&cell).await;
+        let epoch = run(&cell, "web", json!({})).await.epoch;
+        let anywhere = MigrationRequest::default();
+        let (code, detail) = refusal(client.migrate("web", &anywhere, &NONE).await);
+        assert!(code == "conflict" && detail.contains("no other host"), "{detail}");
+        join(&cell, 2).await;
+
+        let key = Some(IdempotencyKey::from_bytes([7; 16]));
+        let once = WriteOptions { key, ..WriteOptions::waiting() };
+        for _ in 0..2 {
+            let live = only(client.migrate("web", &anywhere, &once).await);
+            assert_eq!((live.number, &*live.state, &*live.to), (1, "moved", "host-2"));
+            assert_eq!((live.manner, live.downtime_ms), (Manner::Live, Some(node::DOWNTIME_MS)));
+        }
+        assert_eq!(client.container_vm("web").await.unwrap().epoch, epoch);
+
+        let back = MigrationRequest { to: Some("host-1".to_owned()), cold: true };
+        let number = only(client.migrate("web", &back, &NONE).await).number;
+        let cold = client.await_migration(number, 20).await.unwrap();
+        assert_eq!((&*cold.state, cold.cause, cold.downtime_ms), ("moved", Cause::Operator, None));
+        let vm = client.container_vm("web").await.unwrap();
+        assert!(vm.host.as_deref() == Some("host-1") && vm.epoch > epoch, "{vm:?}");
+        let all = client.migrations(&ListQuery::default()).await.unwrap().items;
+        assert_eq!(all.iter().map(|one| one.number).collect::<Vec<_>>(), [1, 2]);
+        assert_eq!(refusal(client.migration(3).await).0, "not-found");
+    });
+}
+
+#[test]
+fn a_migration_shows_at_its_container_vm_until_it_is_cancelled() {
+    with_cell(0, |cell| async move {
+        let client = begin(&cell).await;
+        run(&cell, "db", json!({"command": ["sleep", node::RESTLESS]})).await;
+        join(&cell, 2).await;
+        let path = "/v1/container-vms/db";
+        let before = http::get(cell.api, path).await;
+        assert_eq!(http::post(cell.api, &format!("{path}/migrate"), "").await.status, 202);
+        let unless = [("if-none-match", before.header("etag").unwrap())];
+        let during = http::request(cell.api, "GET", path, &unless, "").await.json();
+        assert_eq!(during["migration"]["state"], "going");
+        let open = ListQuery { state: Some("open".to_owned()), ..ListQuery::default() };
+        assert_eq!(client.migrations(&open).await.unwrap().items.len(), 1);
+
+        let ended = only(client.cancel_migration("db", &WriteOptions::waiting()).await);
+        assert_eq!(ended.state, "cancelled");
+        let vm = client.container_vm("db").await.unwrap();
+        assert_eq!((vm.host.as_deref(), vm.migration), (Some("host-1"), None));
+        assert_eq!(client.migrations(&open).await.unwrap().items, []);
+        assert_eq!(refusal(client.cancel_migration("db", &NONE).await).0, "contradiction");
+    });
+}
+
+#[test]
+fn a_drain_moves_what_it_can_and_names_what_holds_the_host() {
+    with_cell(0, |cell| async move {
+        let client = begin(&cell).await;
+        run(&cell, "web", json!({})).await;
+        run(&cell, "old", json!({"labels": {"berth.ha.move": "never"}})).await;
+        join(&cell, 2).await;
+        let before = client.host_drain("host-1").await.unwrap();
+        assert_eq!((before.since_ms, before.left[0].to.as_deref()), (None, Some("host-2")));
+
+        let since = client.drain_host("host-1", &NONE).await.unwrap().since_ms;
+        let host = client.host("host-1").await.unwrap();
+        assert_eq!((&*host.condition, host.condition_since_ms), ("maintenance", since));
+        until(&cell, |fleet| fleet.ended_migration_count() == 1).await;
+        let [held] = client.host_drain("host-1").await.unwrap().left.try_into().unwrap();
+        assert_eq!((&*held.name, held.state), ("old", LeavingState::Held));
+        assert!(held.why.unwrap().contains("berth.ha.move=never"));
+        client.patch_host("host-1", &HostPatch { maintenance: false }, &NONE).await.unwrap();
+        assert_eq!(client.host_drain("host-1").await.unwrap().since_ms, None);
+    });
+}
+
+#[test]
+fn a_reboot_freezes_what_runs_there() {
+    with_cell(0, |cell| async move {
+        let client = begin(&cell).await;
+        run(&cell, "web", json!({})).await;
+        let reboot = ShutdownRequest { reboot: true, policy: None };
+        let begun = client.shut_down_host("host-1", &reboot, &NONE).await.unwrap();
+        assert_eq!(begun.shutdown, Some(ShutdownPolicy::Freeze));
+        assert!(begun.left.iter().all(|one| one.state == LeavingState::Waiting), "{begun:?}");
+        until(&cell, |fleet| fleet.containers().all(|vm| vm.state.charged().is_none())).await;
+        let empty = client.host_drain("host-1").await.unwrap();
+        assert_eq!((empty.left, empty.frozen), (Vec::new(), vec!["web".to_owned()]));
+    });
+}
+
+#[test]
+fn advice_moves_nothing_until_it_is_applied() {
+    with_cell(0, |cell| async move {
+        let client = begin(&cell).await;
+        for number in 1..=6 {
+            run(&cell, &format!("web-{number}"), json!({})).await;
+        }
+        join(&cell, 2).await;
+        // Nothing is advised to go to a host that has only just come.
+        let mut looks = tokio::time::interval(std::time::Duration::from_millis(250));
+        let advice = loop {
+            looks.tick().await;
+            let advice = client.advice("main").await.unwrap();
+            if !advice.proposals.is_empty() {
+                break advice;
+            }
+        };
+        assert!(advice.after.memory_millionths < advice.before.memory_millionths, "{advice:?}");
+        assert_eq!(client.migrations(&ListQuery::default()).await.unwrap().items, []);
+        let applied = client.balance("main", &NONE).await.unwrap();
+        let [number] = applied.proposals[0].begun[..] else { panic!("{applied:?}") };
+        let moved = client.await_migration(number, 20).await.unwrap();
+        assert_eq!((&*moved.state, &*moved.to, moved.cause), ("moved", "host-2", Cause::Balance));
+    });
+}

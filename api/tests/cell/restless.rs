@@ -1,0 +1,36 @@
+//! A node whose runs move again and again while somebody follows them, each time to the host `to`.
+
+use berth_model::HostId;
+use berth_model::stream::{FromNode, OutputFrom, OutputStream, StreamRequest, ToNode};
+use berth_wire::link::{LinkReceiver, LinkSender};
+
+/// What its logs hold, a byte at each host.
+pub const LOG: &[u8] = b"one\ntwo";
+
+/// An attach gives back one piece of stdin before its run moves on.
+pub async fn serve(
+    to: HostId,
+    request: StreamRequest,
+    mut sender: LinkSender,
+    mut receiver: LinkReceiver,
+) {
+    let output = |data| FromNode::Output { stream: OutputStream::Stdout, time_ns: 1, data };
+    let mut say = async |said: FromNode| sender.send(&said).await.unwrap();
+    say(FromNode::Accepted).await;
+    if let StreamRequest::Attach { from, .. } = request {
+        if let Some(ToNode::Data(data)) = receiver.receive().await.unwrap() {
+            let before = if let OutputFrom::Offset(offset) = from { offset } else { 0 };
+            let offset = before + data.len() as u64;
+            say(output(data)).await;
+            say(FromNode::Moved { to, offset }).await;
+            while let Some(said) = receiver.receive::<ToNode>().await.unwrap() {
+                say(FromNode::Untaken(Box::new(said))).await;
+            }
+        }
+        return say(FromNode::End).await;
+    }
+    let offset = if let StreamRequest::LogsFrom { offset, .. } = request { offset } else { 0 };
+    let Some(byte) = LOG.get(offset as usize) else { return say(FromNode::End).await };
+    say(output(vec![*byte])).await;
+    say(FromNode::Moved { to, offset: offset + 1 }).await;
+}

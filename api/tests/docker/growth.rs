@@ -1,0 +1,90 @@
+//! Volumes that grow by the label `berth.capacity`, and what is refused of that.
+
+use crate::cell::volumes::NFS_SERVER;
+use crate::cell::{Cell, http, node, with_cell};
+use berth_model::Bytes;
+use berth_model::volume::{DEFAULT_STORE, NfsExport, StorePlace};
+use serde_json::{Value, json};
+
+/// A store of 4 GiB in all.
+async fn set_store(cell: &Cell) {
+    let place = StorePlace::Datastore { datastore: node::SHARED, folder: "default".to_owned() };
+    cell.set_store_with_quota(DEFAULT_STORE, place, Some(Bytes::gib(4))).await;
+}
+
+async fn make(cell: &Cell, name: &str, size: &str, options: Value) -> http::Answer {
+    let body = json!({"Name": name, "Labels": {"berth.capacity": size}, "DriverOpts": options});
+    http::post(cell.docker, "/v1.50/volumes/create", &body.to_string()).await
+}
+
+async fn size_of(cell: &Cell, name: &str) -> Option<Bytes> {
+    let shown = cell.get(&format!("/volumes/{name}")).await.json();
+    shown["Status"]["berth"]["capacity"].as_u64().map(Bytes)
+}
+
+#[test]
+fn a_volume_that_is_there_grows_by_the_label_and_keeps_all_else() {
+    with_cell(1, |cell| async move {
+        set_store(&cell).await;
+        let body = json!({"Name": "data", "Labels": {"app": "db"}}).to_string();
+        let made = http::post(cell.docker, "/v1.50/volumes/create", &body).await.json();
+        for (size, options, gib) in
+            [("2GB", json!({}), 2), ("2048", json!({}), 2), ("3GB", json!({"Capacity": "3GB"}), 3)]
+        {
+            let grown = make(&cell, "data", size, options).await;
+            assert_eq!((grown.status, grown.json()), (201, made.clone()), "{size}");
+            assert_eq!(size_of(&cell, "data").await, Some(Bytes::gib(gib)));
+        }
+    });
+}
+
+#[test]
+fn in_a_mount_the_label_sizes_a_new_volume_and_grows_one_that_is_there() {
+    with_cell(1, |cell| async move {
+        cell.load_busybox().await;
+        set_store(&cell).await;
+        for (container, mib) in [("first", 32), ("second", 64)] {
+            let options = json!({"Labels": {"berth.capacity": mib.to_string()}});
+            let mount = json!({"Type": "volume", "Source": "data", "Target": "/data", "VolumeOptions": options});
+            cell.created(container, &["sleep"], json!({"HostConfig": {"Mounts": [mount]}})).await;
+            assert_eq!(size_of(&cell, "data").await, Some(Bytes::mib(mib)));
+        }
+        assert_eq!(cell.get("/volumes/data").await.json()["Labels"], Value::Null);
+    });
+}
+
+#[test]
+fn a_label_that_cannot_be_obeyed_is_refused() {
+    with_cell(1, |cell| async move {
+        set_store(&cell).await;
+        let export =
+            NfsExport { server: NFS_SERVER, path: "/srv".to_owned(), uid: 0, gid: 0, minor: 2 };
+        cell.set_store("nfs", StorePlace::Nfs(export)).await;
+        let body = json!({"Name": "files", "DriverOpts": {"VolumeStore": "nfs"}}).to_string();
+        assert_eq!(http::post(cell.docker, "/v1.50/volumes/create", &body).await.status, 201);
+        for size in ["1GB", "2GB"] {
+            assert_eq!(make(&cell, "data", size, json!({})).await.status, 201);
+        }
+        for (name, size, options, status, text) in [
+            ("data", "1GB", json!({}), 400, "volumes only grow"),
+            ("data", "5GB", json!({}), 409, "quota"),
+            ("data", "large", json!({}), 400, "invalid berth.capacity \"large\""),
+            ("data", "3GB", json!({"Capacity": "2GB"}), 400, "different sizes"),
+            ("data", "3GB", json!({"VolumeStore": "nfs"}), 409, "other options"),
+            ("files", "1GB", json!({}), 400, "NFS"),
+            ("new", "1GB", json!({"VolumeStore": "nfs"}), 400, "NFS"),
+        ] {
+            let refused = make(&cell, name, size, options).await;
+            assert!(
+                refused.status == status && refused.message().contains(text),
+                "{text}: {refused:?}"
+            );
+        }
+        let (json, labels) =
+            ([("content-type", "application/json")], json!({"labels": {"berth.capacity": "3GB"}}));
+        let kept =
+            http::request(cell.api, "PATCH", "/v1/volumes/data", &json, &labels.to_string()).await;
+        assert!(kept.status == 409 && kept.text().contains("volume resize"), "{kept:?}");
+        assert_eq!(size_of(&cell, "data").await, Some(Bytes::gib(2)));
+    });
+}

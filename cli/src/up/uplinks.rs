@@ -1,0 +1,123 @@
+//! Networks of the building for `berth up`: on each host a bridge, joined to the cell's own.
+//!
+//! ```text
+//!   <name>-br ── <name>-a1 ═ up-a ── br-lan in <name>-h1 ── container VMs that ask for `lan`
+//! ```
+//! Promises: making is idempotent; nothing is left once the hosts' namespaces are gone. Does not: give a
+//! host an address there.
+
+use super::network::{bridge, has_link, namespace};
+use super::shell::run;
+use anyhow::{Context, Result, bail};
+use std::collections::BTreeSet;
+
+/// As hosts name it, and their bridge on it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Uplink {
+    pub name: String,
+    pub bridge: String,
+}
+
+/// One for each network, in the names of links.
+const LETTERS: [char; 4] = ['a', 'b', 'c', 'd'];
+/// The kernel's.
+const INTERFACE_NAME_MAX: usize = 15;
+
+/// `lan=br-lan`.
+pub fn read(text: &str) -> Result<Uplink, String> {
+    let is_word = |word: &str| {
+        !word.is_empty()
+            && word.len() <= INTERFACE_NAME_MAX
+            && word.chars().all(|c| c.is_ascii_alphanumeric() || c == '-')
+    };
+    match text.split_once('=') {
+        Some((name, bridge)) if is_word(name) && is_word(bridge) => {
+            Ok(Uplink { name: name.to_owned(), bridge: bridge.to_owned() })
+        }
+        Some(_) | None => Err(format!(
+            "`{text}` names no network and bridge; write lan=br-lan, letters, digits and dashes, at \
+             most {INTERFACE_NAME_MAX} of them each"
+        )),
+    }
+}
+
+pub fn check(uplinks: &[Uplink]) -> Result<()> {
+    if uplinks.len() > LETTERS.len() {
+        bail!("--uplink can be given {} times at most", LETTERS.len());
+    }
+    let mut seen = BTreeSet::from(["lo", "eth0"]);
+    for Uplink { name, bridge } in uplinks {
+        let is_new = seen.insert(bridge);
+        if !is_new || uplinks.iter().filter(|other| other.name == *name).count() > 1 {
+            bail!("--uplink {name}={bridge}: each network has a name and a bridge of its own");
+        }
+    }
+    Ok(())
+}
+
+/// The hosts' namespaces must be there.
+pub fn set_up(name: &str, hosts: u16, uplinks: &[Uplink]) -> Result<()> {
+    for host in 1..=hosts {
+        for (uplink, letter) in uplinks.iter().zip(LETTERS) {
+            join(name, host, letter, &uplink.bridge)
+                .with_context(|| format!("cannot join host {host} to {}", uplink.name))?;
+        }
+    }
+    Ok(())
+}
+
+/// What of them may be in the machine's own namespace.
+pub fn machine_ends(name: &str, host: u16) -> impl Iterator<Item = String> {
+    LETTERS.into_iter().map(move |letter| machine_end(name, letter, host))
+}
+
+fn machine_end(name: &str, letter: char, host: u16) -> String {
+    format!("{name}-{letter}{host}")
+}
+
+fn join(name: &str, host: u16, letter: char, uplink: &str) -> Result<()> {
+    /// The host has no address there, and must not answer for those that it has elsewhere.
+    const SILENCE: &str = "cd /proc/sys/net && echo 8 > ipv4/conf/$0/arp_ignore && \
+                           if [ -d ipv6 ]; then echo 1 > ipv6/conf/$0/disable_ipv6; fi";
+    let namespace = namespace(name, host);
+    let inside = |arguments: &[&str]| run("ip", &[&["-n", &namespace], arguments].concat());
+    if inside(&["link", "show", uplink]).is_err() {
+        inside(&["link", "add", uplink, "type", "bridge"])?;
+    }
+    run("ip", &["netns", "exec", &namespace, "sh", "-c", SILENCE, uplink])?;
+    let (end, port) = (machine_end(name, letter, host), format!("up-{letter}"));
+    if !has_link(&end) {
+        let pair = ["link", "add", &end, "type", "veth", "peer", "name", &port];
+        run("ip", &[&pair[..], &["netns", &namespace]].concat())?;
+    }
+    run("ip", &["link", "set", &end, "master", &bridge(name), "up"])?;
+    inside(&["link", "set", &port, "master", uplink, "up"])?;
+    inside(&["link", "set", uplink, "up"])?;
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_network_has_a_name_and_a_bridge() {
+        let lan = read("lan=br-lan").unwrap();
+        assert_eq!((lan.name.as_str(), lan.bridge.as_str()), ("lan", "br-lan"));
+        for wrong in ["", "lan", "lan=", "=br", "lan=br/1", "lan=a-bridge-with-a-long-name"] {
+            assert!(read(wrong).unwrap_err().contains("lan=br-lan"), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn no_two_networks_share_a_name_or_a_bridge() {
+        let check = |words: &str| {
+            let uplinks: Vec<Uplink> = words.split(' ').map(|word| read(word).unwrap()).collect();
+            super::check(&uplinks).is_ok()
+        };
+        assert!(check("a=x b=y"));
+        for wrong in ["a=x a=y", "a=x b=x", "a=eth0", "a=1 b=2 c=3 d=4 e=5"] {
+            assert!(!check(wrong), "{wrong}");
+        }
+    }
+}

@@ -1,0 +1,112 @@
+//! `berth balance`: what should move in a cluster and why; with `--apply`, the moves too.
+
+use super::{MIGRATIONS, await_end};
+use crate::up::progress;
+use crate::verbs::connection::Connection;
+use crate::verbs::output::{self, Format};
+use crate::verbs::refused::told;
+use crate::verbs::units::word;
+use crate::verbs::{get, pages};
+use anyhow::{Context, Result, bail};
+use berth_client::view::{AdviceView, ImbalanceView, MigrationView};
+use berth_client::{Client, ListQuery, WriteOptions};
+use berth_model::availability::BalancingMode;
+
+/// Show which container VMs should move and why, and which hosts could be switched off.
+#[derive(Clone, Debug, clap::Args)]
+pub struct Arguments {
+    /// Name or id.
+    cluster: String,
+    /// Move them, within the cluster's limits, until nothing more is advised.
+    #[arg(long)]
+    apply: bool,
+    #[command(flatten)]
+    connection: Connection,
+}
+
+pub async fn run(arguments: Arguments) -> Result<()> {
+    let Arguments { cluster, apply: is_applied, connection } = arguments;
+    let (client, format) = (connection.client()?, connection.output);
+    if !is_applied {
+        return show(&client.advice(&cluster).await?, format);
+    }
+    let mut ended = Vec::new();
+    let outcome = apply(&client, &cluster, &mut ended).await;
+    match format {
+        Format::Table if ended.is_empty() => output::line("nothing was moved")?,
+        Format::Table | Format::Json | Format::Yaml => get::print_all(&MIGRATIONS, ended, format)?,
+    }
+    outcome
+}
+
+async fn apply(client: &Client, cluster: &str, ended: &mut Vec<MigrationView>) -> Result<()> {
+    loop {
+        // What others began counts against the limits, too.
+        let others = open_in(client, cluster).await?;
+        let advice = told(client.balance(cluster, &WriteOptions::NONE).await)
+            .with_context(|| format!("`{cluster}` was not balanced"))?;
+        let Some(first) = advice.proposals.first() else { return Ok(()) };
+        if let Some(why) = first.refused.as_ref().filter(|_| others.is_empty()) {
+            bail!("{why}");
+        }
+        let known = ended.len();
+        for number in advice.proposals.iter().flat_map(|proposal| &proposal.begun) {
+            let one = await_end(client, *number).await?;
+            progress::line(&format!(
+                "{}: from {} to {}, {}",
+                one.name, one.from, one.to, one.state
+            ));
+            ended.push(one);
+        }
+        if let Some((name, why)) =
+            ended[known..].iter().find_map(|it| Some((&it.name, it.why.as_ref()?)))
+        {
+            bail!("{name} was not moved: {why}");
+        }
+        for other in others {
+            await_end(client, other.number).await?;
+        }
+    }
+}
+
+async fn open_in(client: &Client, cluster: &str) -> Result<Vec<MigrationView>> {
+    let (cluster, state) = (Some(cluster.to_owned()), Some("open".to_owned()));
+    let query = ListQuery { cluster, state, ..ListQuery::default() };
+    Ok(pages::all_of(query, async |query| client.migrations(&query).await).await?)
+}
+
+fn show(advice: &AdviceView, format: Format) -> Result<()> {
+    if format != Format::Table {
+        return output::structured(format, advice);
+    }
+    let rows = advice.proposals.iter().flat_map(|proposal| {
+        proposal.moves.iter().map(|one| {
+            let (manner, reason) = (one.manner.name().to_owned(), proposal.reason.clone());
+            vec![one.name.clone(), one.from.clone(), one.to.clone(), manner, reason]
+        })
+    });
+    let (before, goal) = (imbalance(advice.before), word(&advice.goal));
+    if advice.proposals.is_empty() {
+        let off = if advice.mode == BalancingMode::Off { "; balancing is off" } else { "" };
+        output::line(&format!(
+            "nothing should move{off}; hosts differ by {before} (goal: {goal})"
+        ))?;
+    } else {
+        output::table(&["name", "from", "to", "manner", "why"], rows.collect())?;
+        let after = imbalance(advice.after);
+        output::line(&format!("hosts differ by {before}, afterwards by {after} (goal: {goal})"))?;
+    }
+    if advice.could_be_emptied.is_empty() {
+        return Ok(());
+    }
+    output::line(&format!(
+        "could be emptied and switched off: {}",
+        advice.could_be_emptied.join(", ")
+    ))
+}
+
+fn imbalance(imbalance: ImbalanceView) -> String {
+    let percent = |millionths: u64| format!("{}.{} %", millionths / 10_000, millionths / 1000 % 10);
+    let [cpu, memory] = [imbalance.cpu_millionths, imbalance.memory_millionths].map(percent);
+    format!("{cpu} cpu and {memory} memory")
+}

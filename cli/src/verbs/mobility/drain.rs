@@ -1,0 +1,182 @@
+//! `berth host drain`, `shutdown`, `reboot` and `status`: empty a host, and tell whatever stays.
+
+use crate::clock;
+use crate::up::progress;
+use crate::verbs::connection::Connection;
+use crate::verbs::output::{self, Format};
+use crate::verbs::refused::told;
+use crate::verbs::units::{self, parse_word, word};
+use crate::verbs::{get, incident};
+use anyhow::{Context, Result, bail};
+use berth_client::view::{HostDrainView, LeavingState, LeavingView, ShutdownRequest};
+use berth_client::{Client, WriteOptions};
+use berth_model::availability::ShutdownPolicy;
+use std::time::Duration;
+
+const LOOK: Duration = Duration::from_millis(500);
+
+#[derive(Clone, Debug, clap::Args)]
+pub struct Arguments {
+    /// Name or id.
+    host: String,
+    /// Answer at once, not only when it is empty.
+    #[arg(long)]
+    no_wait: bool,
+    /// Wait no longer than this.
+    #[arg(long, value_name = "SECONDS", default_value_t = 3600, conflicts_with = "no_wait")]
+    timeout: u32,
+    #[command(flatten)]
+    connection: Connection,
+}
+
+#[derive(Clone, Debug, clap::Args)]
+pub struct ShutdownArguments {
+    /// What becomes of its container VMs: conditional, freeze, failover or migrate [default: the
+    /// cluster's].
+    #[arg(long, value_parser = parse_word::<ShutdownPolicy>)]
+    policy: Option<ShutdownPolicy>,
+    #[command(flatten)]
+    emptying: Arguments,
+}
+
+pub async fn drain(arguments: Arguments) -> Result<()> {
+    let (client, host) = (arguments.connection.client()?, &arguments.host);
+    let begun = told(client.drain_host(host, &WriteOptions::NONE).await)
+        .with_context(|| format!("`{host}` was not drained"))?;
+    see_through(&client, begun, &arguments).await
+}
+
+pub async fn shut_down(arguments: ShutdownArguments, reboot: bool) -> Result<()> {
+    let ShutdownArguments { policy, emptying } = arguments;
+    let (client, host) = (emptying.connection.client()?, &emptying.host);
+    let request = ShutdownRequest { reboot, policy };
+    let begun = told(client.shut_down_host(host, &request, &WriteOptions::NONE).await)
+        .with_context(|| format!("`{host}` was not readied"))?;
+    see_through(&client, begun, &emptying).await
+}
+
+pub async fn status(host: &str, connection: &Connection) -> Result<()> {
+    let client = connection.client()?;
+    if connection.output == Format::Table {
+        let view = client.host(host).await?;
+        get::print(&get::HOSTS, &view, Format::Table)?;
+        if !view.evidence.is_empty() {
+            output::line("")?;
+            let rows = view.evidence.iter().map(incident::evidence).collect();
+            output::table(&incident::EVIDENCE, rows)?;
+        }
+        output::line("")?;
+    }
+    show(&client.host_drain(host).await?, connection.output)
+}
+
+async fn see_through(client: &Client, begun: HostDrainView, arguments: &Arguments) -> Result<()> {
+    let format = arguments.connection.output;
+    if arguments.no_wait {
+        return show(&begun, format);
+    }
+    let last = await_empty(client, begun, arguments.timeout).await?;
+    show(&last, format)?;
+    require_empty(&last)
+}
+
+/// Until nothing more will leave by itself, or the time is up; answers the last look.
+pub(super) async fn await_empty(
+    client: &Client,
+    mut view: HostDrainView,
+    seconds: u32,
+) -> Result<HostDrainView> {
+    let deadline = clock::now() + Duration::from_secs(seconds.into());
+    let mut before = Vec::new();
+    while goes_on(&view) && clock::now() < deadline {
+        let news = view.left.iter().filter(|one| !before.contains(*one));
+        for one in news.filter(|one| one.state != LeavingState::Waiting) {
+            progress::line(&format!("{}: {}, {}", one.name, word(&one.state), how(one)));
+        }
+        tokio::time::sleep(LOOK).await;
+        let answer = client.host_drain(&view.host).await;
+        let next = answer.with_context(|| format!("what is left on {} is not known", view.host))?;
+        before = std::mem::replace(&mut view, next).left;
+    }
+    Ok(view)
+}
+
+fn goes_on(view: &HostDrainView) -> bool {
+    view.since_ms.is_some() && view.left.iter().any(|one| one.state != LeavingState::Held)
+}
+
+pub(super) fn require_empty(view: &HostDrainView) -> Result<()> {
+    let host = &view.host;
+    match (view.since_ms, view.left.first()) {
+        (None, _) => bail!("the drain of {host} was ended meanwhile"),
+        (Some(_), None) => Ok(()),
+        (Some(_), Some(first)) => bail!(
+            "{host} is not empty ({}: {}); its drain goes on until `berth host undrain {host}`",
+            first.name,
+            how(first)
+        ),
+    }
+}
+
+fn show(view: &HostDrainView, format: Format) -> Result<()> {
+    if format != Format::Table {
+        return output::structured(format, view);
+    }
+    output::line(&summary(view))?;
+    let left = view.left.iter().map(|one| vec![one.name.clone(), word(&one.state), how(one)]);
+    let row = |name: &String, state: &str, how: &str| vec![name.clone(), state.into(), how.into()];
+    let frozen =
+        view.frozen.iter().map(|name| row(name, "frozen", "it starts when the host is back"));
+    let held = view.placements.iter().map(|id| row(id, "placement", "nothing runs on it"));
+    let rows: Vec<Vec<String>> = left.chain(frozen).chain(held).collect();
+    if rows.is_empty() { Ok(()) } else { output::table(&["name", "state", "how"], rows) }
+}
+
+fn summary(view: &HostDrainView) -> String {
+    let (host, left) = (&view.host, view.left.len());
+    let Some(since) = view.since_ms.map(units::time) else {
+        return format!("{host} is not drained; {left} would have to leave");
+    };
+    match (view.shutdown.as_ref().map(word), left) {
+        (None, 0) => format!("{host} is empty"),
+        (None, _) => format!("{host} is drained since {since}; {left} left"),
+        (Some(_), 0) => format!("{host} is empty, and may be switched off now"),
+        (Some(policy), _) => format!("{host} is shut down ({policy}) since {since}; {left} left"),
+    }
+}
+
+fn how(one: &LeavingView) -> String {
+    match (&one.why, &one.to, one.manner) {
+        (Some(why), _, _) => why.clone(),
+        (None, Some(to), Some(manner)) => format!("{} to {to}", manner.name()),
+        (None, _, _) => "others come first".to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    fn drained(states: &[&str]) -> HostDrainView {
+        let one = |state: &&str| json!({"id": "", "name": "db", "state": state, "why": "it is so"});
+        let left: Vec<_> = states.iter().map(one).collect();
+        let view = json!({"cell": "", "revision": "", "host": "h1", "since_ms": 0, "left": left,
+            "frozen": [], "placements": []});
+        serde_json::from_value(view).unwrap()
+    }
+
+    #[test]
+    fn a_drain_is_waited_for_while_anything_may_still_leave() {
+        assert!(goes_on(&drained(&["held", "failed"])) && goes_on(&drained(&["waiting"])));
+        assert!(!goes_on(&drained(&["held"])) && !goes_on(&drained(&[])));
+        assert!(require_empty(&drained(&[])).is_ok());
+        let held = require_empty(&drained(&["held"])).unwrap_err().to_string();
+        assert!(held.contains("db: it is so"), "{held}");
+    }
+
+    #[test]
+    fn a_host_that_takes_new_ones_again_does_not_count_as_empty() {
+        assert!(require_empty(&HostDrainView { since_ms: None, ..drained(&[]) }).is_err());
+    }
+}

@@ -1,0 +1,110 @@
+//! `berth migrate`, and in the files beside this what moves many: `host drain`, `cluster upgrade-hosts`, `balance`.
+//!
+//! What goes on is told on standard error, what came of it on standard output. All but an upgrade go on in the cell
+//! when the command is interrupted.
+
+pub mod balance;
+pub mod drain;
+pub mod upgrade;
+
+use super::connection::Connection;
+use super::get::{self, Columns};
+use super::refused::told;
+use super::units;
+use crate::up::progress;
+use anyhow::{Context, Result, bail};
+use berth_client::view::{MigrationRequest, MigrationView};
+use berth_client::{Client, WriteOptions};
+
+/// Between two lines about one that goes on.
+const TELL_SECONDS: u8 = 5;
+
+/// Move a container VM to another host while it runs; `berth get migrations` shows them all.
+#[derive(Clone, Debug, clap::Args)]
+pub struct Arguments {
+    /// Id, start of an id, or name.
+    container: String,
+    /// Name or id [default: the best that takes it].
+    #[arg(long, value_name = "HOST")]
+    to: Option<String>,
+    /// Stop it, and start it there.
+    #[arg(long)]
+    cold: bool,
+    /// Give up the migration that is under way.
+    #[arg(long, conflicts_with_all = ["to", "cold"])]
+    cancel: bool,
+    /// Answer at once, not only when it has ended.
+    #[arg(long)]
+    no_wait: bool,
+    #[command(flatten)]
+    connection: Connection,
+}
+
+pub const MIGRATIONS: Columns<MigrationView> = Columns {
+    header: &[
+        "number", "name", "from", "to", "manner", "began", "state", "took", "downtime", "sent",
+        "why",
+    ],
+    row: |one| {
+        let took = one.ended_at_ms.map(|end| units::seconds(end.saturating_sub(one.began_at_ms)));
+        vec![
+            one.number.to_string(),
+            one.name.clone(),
+            one.from.clone(),
+            one.to.clone(),
+            one.manner.name().to_owned(),
+            units::time(one.began_at_ms),
+            one.state.clone(),
+            took.unwrap_or_default(),
+            one.downtime_ms.map(|ms| format!("{ms} ms")).unwrap_or_default(),
+            one.sent_bytes.map(units::bytes).unwrap_or_default(),
+            one.why.as_ref().unwrap_or(&one.reason).clone(),
+        ]
+    },
+    // They stay in the order of their numbers.
+    name: |_| "",
+};
+
+pub async fn migrate(arguments: Arguments) -> Result<()> {
+    let Arguments { container, to, cold, cancel, no_wait, connection } = arguments;
+    let (client, options) = (connection.client()?, &WriteOptions::NONE);
+    let (answer, wanted) = match cancel {
+        true => (client.cancel_migration(&container, options).await, "cancelled"),
+        false => {
+            (client.migrate(&container, &MigrationRequest { to, cold }, options).await, "moved")
+        }
+    };
+    let mut all = told(answer).with_context(|| format!("nothing was {wanted}"))?.migrations;
+    if !no_wait {
+        for one in &mut all {
+            progress::line(&format!(
+                "{}: from {} to {}, {}",
+                one.name, one.from, one.to, one.state
+            ));
+            *one = await_end(&client, one.number).await?;
+        }
+    }
+    let other = all.iter().find(|one| one.ended_at_ms.is_some() && one.state != wanted).cloned();
+    get::print_all(&MIGRATIONS, all, connection.output)?;
+    match other {
+        Some(MigrationView { name, why: Some(why), .. }) => bail!("{name} was not moved: {why}"),
+        Some(MigrationView { name, to, .. }) => bail!("it was too late: {name} is on {to}"),
+        None => Ok(()),
+    }
+}
+
+async fn await_end(client: &Client, number: u64) -> Result<MigrationView> {
+    let began = crate::clock::now();
+    loop {
+        let answer = client.await_migration(number, TELL_SECONDS).await;
+        let one =
+            answer.with_context(|| format!("what became of migration {number} is not known"))?;
+        if one.ended_at_ms.is_some() {
+            return Ok(one);
+        }
+        let seconds = crate::clock::now().duration_since(began).as_secs();
+        let left = one.left_bytes.map(units::bytes).zip(one.total_bytes.map(units::bytes));
+        let left = left.map(|(left, all)| format!(", {left} of {all} left")).unwrap_or_default();
+        progress::line(&format!("{}: still {} after {seconds} s{left}", one.name, one.state));
+    }
+}

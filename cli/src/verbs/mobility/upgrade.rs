@@ -1,0 +1,130 @@
+//! `berth cluster upgrade-hosts`: one host after the other is emptied, worked on, and taken back.
+//!
+//! Promises: the command runs only for a host that is empty, and only while the others are connected. The first
+//! failure ends it, and that host stays drained. Keeps nothing: `--from` goes on where it ended.
+
+use super::drain::{await_empty, require_empty};
+use crate::clock;
+use crate::up::progress;
+use crate::verbs::connection::Connection;
+use crate::verbs::output::{self, Format};
+use crate::verbs::refused::told;
+use crate::verbs::{get, pages};
+use anyhow::{Context, Result, anyhow, bail, ensure};
+use berth_client::view::{HostPatch, HostView};
+use berth_client::{Client, ListQuery, WriteOptions};
+use std::cell::Cell;
+use std::time::Duration;
+
+const HOST_VARIABLE: &str = "BERTH_UPGRADE_HOST";
+
+/// Drain one host after the other, run a command for it here, wait until it is connected, undrain it.
+///
+/// The command finds the host's name in BERTH_UPGRADE_HOST. The first failure ends it all, and that
+/// host stays drained.
+#[derive(Clone, Debug, clap::Args)]
+pub struct Arguments {
+    /// Name or id.
+    cluster: String,
+    /// Begin with this host, and undrain it afterwards; they are taken in the order of their names.
+    #[arg(long, value_name = "HOST")]
+    from: Option<String>,
+    /// How long a host may take to be empty, and again to be back.
+    #[arg(long, value_name = "SECONDS", default_value_t = 3600)]
+    timeout: u32,
+    /// For how long a host must be connected after the command to count as back: one that has begun to
+    /// reboot seems so for some seconds more.
+    #[arg(long, value_name = "SECONDS", default_value_t = 30)]
+    settle: u32,
+    #[command(flatten)]
+    connection: Connection,
+    /// The program and its arguments.
+    #[arg(last = true, required = true, value_name = "COMMAND")]
+    command: Vec<String>,
+}
+
+pub async fn run(arguments: Arguments) -> Result<()> {
+    let Arguments { cluster, from, connection, .. } = &arguments;
+    let client = connection.client()?;
+    let hosts = connected_hosts(&client, cluster).await?;
+    let first = match from {
+        None => 0,
+        Some(from) => (hosts.iter().position(|host| [&host.name, &host.id].contains(&from)))
+            .with_context(|| format!("--from: `{cluster}` has no host `{from}`"))?,
+    };
+    let mut done = Vec::new();
+    for (position, HostView { name, maintenance, .. }) in hosts.iter().enumerate().skip(first) {
+        // The maintenance of the host at which it ended is this command's own.
+        let stays_out = *maintenance && !(from.is_some() && position == first);
+        let upgraded = upgrade(&client, name, stays_out, &arguments).await;
+        done.push(
+            upgraded.with_context(|| format!("it ended at {name}; `--from {name}` goes on"))?,
+        );
+    }
+    match connection.output {
+        Format::Table if done.is_empty() => output::line(&format!("{cluster} has no hosts")),
+        Format::Table | Format::Json | Format::Yaml => {
+            get::print_all(&get::HOSTS, done, connection.output)
+        }
+    }
+}
+
+/// All of the cluster, by name.
+async fn connected_hosts(client: &Client, cluster: &str) -> Result<Vec<HostView>> {
+    let query = ListQuery { cluster: Some(cluster.to_owned()), ..ListQuery::default() };
+    let mut hosts = pages::all_of(query, async |query| client.hosts(&query).await).await?;
+    if let Some(silent) = hosts.iter().find(|host| !is_connected(host)) {
+        bail!("{} is silent; bring it back or delete it before another is taken out", silent.name);
+    }
+    hosts.sort_by(|a, b| a.name.cmp(&b.name));
+    Ok(hosts)
+}
+
+fn is_connected(host: &HostView) -> bool {
+    host.state == "connected"
+}
+
+async fn upgrade(
+    client: &Client,
+    host: &str,
+    stays_out: bool,
+    arguments: &Arguments,
+) -> Result<HostView> {
+    progress::line(&format!("{host}: draining"));
+    let begun = told(client.drain_host(host, &WriteOptions::NONE).await)?;
+    require_empty(&await_empty(client, begun, arguments.timeout).await?)?;
+    connected_hosts(client, &arguments.cluster).await?;
+    progress::line(&format!("{host}: empty; running the command"));
+    let (program, words) = arguments.command.split_first().context("no command is named")?;
+    let mut command = tokio::process::Command::new(program);
+    // Standard output is for the answer.
+    command.args(words).env(HOST_VARIABLE, host).stdout(std::io::stderr());
+    let status = command.status().await.with_context(|| format!("cannot run {program}"))?;
+    ensure!(status.success(), "{program} ended with {status}");
+    progress::line(&format!("{host}: waiting until it is connected for {} s", arguments.settle));
+    let back = await_return(client, host, arguments).await?;
+    if stays_out {
+        return Ok(back);
+    }
+    told(client.patch_host(host, &HostPatch { maintenance: false }, &WriteOptions::NONE).await)
+}
+
+async fn await_return(client: &Client, host: &str, arguments: &Arguments) -> Result<HostView> {
+    let [settle, timeout] = [arguments.settle, arguments.timeout].map(u64::from);
+    // When it was first seen to be connected, and since when it was then.
+    let seen = Cell::new(None);
+    let look = async || -> Result<HostView, String> {
+        // The scheduler that is asked may be on that very host.
+        let view = client.host(host).await.map_err(|error| error.to_string())?;
+        let same = seen.take().filter(|(_, since_ms)| *since_ms == view.state_since_ms);
+        if !is_connected(&view) {
+            return Err(format!("it is {}", view.condition));
+        }
+        let (first, since_ms) = same.unwrap_or((clock::now(), view.state_since_ms));
+        seen.set(Some((first, since_ms)));
+        let is_settled = clock::now().duration_since(first).as_secs() >= settle;
+        is_settled.then_some(view).ok_or_else(|| "it has only just connected".to_owned())
+    };
+    let back = clock::wait_until(Duration::from_secs(settle + timeout), look).await;
+    back.map_err(|why| anyhow!("it is not back after {timeout} s: {why}"))
+}

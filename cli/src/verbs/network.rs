@@ -1,0 +1,198 @@
+//! `berth network`: networks of the building that an endpoint's container VMs may join.
+
+use super::connection::Connection;
+use super::refused::told;
+use super::{get, output, pages};
+use anyhow::{Context, Result};
+use berth_client::WriteOptions;
+use berth_client::view::ContainerNetworkRequest;
+use berth_model::network::KeptAddresses;
+use berth_model::{Subnet, Trust};
+use std::net::Ipv4Addr;
+
+/// Let container VMs have addresses of their own on networks of the building.
+#[derive(Clone, Debug, clap::Subcommand)]
+pub enum Verb {
+    /// Make a container network, which clients then join with --network.
+    Set(Box<NetworkArguments>),
+    /// Show an endpoint's container networks.
+    List {
+        #[arg(long)]
+        endpoint: String,
+        #[command(flatten)]
+        connection: Connection,
+    },
+    /// Delete a container network that no container VM is on.
+    Delete {
+        name: String,
+        #[arg(long)]
+        endpoint: String,
+        #[command(flatten)]
+        connection: Connection,
+    },
+}
+
+#[derive(Clone, Debug, clap::Args)]
+pub struct NetworkArguments {
+    /// By which clients join it.
+    name: String,
+    #[arg(long)]
+    endpoint: String,
+    /// Which network it is, as `networks` in the configuration of its hosts names it.
+    #[arg(long, value_name = "NETWORK")]
+    uplink: String,
+    /// Such as 10.7.0.0/24.
+    #[arg(long)]
+    subnet: Subnet,
+    /// The building's, not ours.
+    #[arg(long, value_name = "ADDRESS")]
+    gateway: Ipv4Addr,
+    /// From which addresses are given, such as 10.7.0.128/25 [default: the whole subnet].
+    #[arg(long, value_name = "SUBNET", conflicts_with = "dhcp")]
+    range: Option<Subnet>,
+    /// Addresses come from a server there.
+    #[arg(long)]
+    dhcp: bool,
+    /// A name server; may be given three times.
+    #[arg(long, value_name = "ADDRESS")]
+    dns: Vec<Ipv4Addr>,
+    /// Who may speak with whom [default: published].
+    #[arg(long, value_enum)]
+    trust: Option<TrustName>,
+    /// Which addresses stay those of container VMs that are down [default: drawn].
+    #[arg(long, value_enum, value_name = "WHICH", conflicts_with = "dhcp")]
+    keep_addresses: Option<KeptName>,
+    #[command(flatten)]
+    connection: Connection,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+enum TrustName {
+    /// Nobody with anybody.
+    Closed,
+    /// Container VMs begin with the outside, and nobody else with them.
+    Outbound,
+    /// Container VMs with each other, and nobody with the outside.
+    Peers,
+    /// Container VMs begin with anybody, and others with their published ports.
+    Published,
+    /// Everybody with everybody.
+    Open,
+}
+
+impl From<TrustName> for Trust {
+    fn from(name: TrustName) -> Self {
+        match name {
+            TrustName::Closed => Trust::Closed,
+            TrustName::Outbound => Trust::Outbound,
+            TrustName::Peers => Trust::Peers,
+            TrustName::Published => Trust::Published,
+            TrustName::Open => Trust::Open,
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+enum KeptName {
+    /// Those that were drawn; one of --ip is that of the first who starts with it.
+    Drawn,
+    /// Also those of --ip and --mac-address.
+    All,
+}
+
+impl From<KeptName> for KeptAddresses {
+    fn from(name: KeptName) -> Self {
+        match name {
+            KeptName::Drawn => KeptAddresses::Drawn,
+            KeptName::All => KeptAddresses::All,
+        }
+    }
+}
+
+impl NetworkArguments {
+    fn request(&self) -> ContainerNetworkRequest {
+        ContainerNetworkRequest {
+            uplink: self.uplink.clone(),
+            subnet: self.subnet.to_string(),
+            gateway: self.gateway.to_string(),
+            range: self.range.map(|range| range.to_string()),
+            dhcp: self.dhcp,
+            dns: self.dns.iter().map(ToString::to_string).collect(),
+            trust: self.trust.map(Trust::from),
+            keep_addresses: self.keep_addresses.map(KeptAddresses::from),
+        }
+    }
+}
+
+const OPTIONS: WriteOptions = WriteOptions::NONE;
+
+pub async fn run(verb: Verb) -> Result<()> {
+    match verb {
+        Verb::Set(asked) => {
+            let (name, client) = (&asked.name, asked.connection.client()?);
+            let request = asked.request();
+            let answer =
+                client.set_container_network(&asked.endpoint, name, &request, &OPTIONS).await;
+            let view = told(answer).with_context(|| format!("network `{name}` was not made"))?;
+            get::print(&get::CONTAINER_NETWORKS, &view, asked.connection.output)
+        }
+        Verb::List { endpoint, connection } => {
+            let client = connection.client()?;
+            let networks =
+                pages::all(async |query| client.container_networks(&endpoint, &query).await)
+                    .await?;
+            get::print_all(&get::CONTAINER_NETWORKS, networks, connection.output)
+        }
+        Verb::Delete { name, endpoint, connection } => {
+            told(connection.client()?.delete_container_network(&endpoint, &name, &OPTIONS).await)
+                .with_context(|| format!("network `{name}` was not deleted"))?;
+            output::line(&format!("{name} deleted"))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use clap::Parser;
+
+    #[derive(Debug, Parser)]
+    struct Line {
+        #[command(subcommand)]
+        verb: Verb,
+    }
+
+    fn set(flags: &str) -> Option<ContainerNetworkRequest> {
+        let place = "network set lan --endpoint team --uplink lan --gateway 10.7.0.1";
+        let words = place.split_whitespace().chain(flags.split_whitespace());
+        let Verb::Set(asked) = Line::try_parse_from(words).ok()?.verb else { return None };
+        Some(asked.request())
+    }
+
+    #[test]
+    fn what_is_said_is_asked_for() {
+        let flags = "--subnet 10.7.0.0/24 --dns 10.7.0.53 --dns 10.7.0.54 --trust open";
+        let request = set(flags).unwrap();
+        assert_eq!((request.subnet.as_str(), request.trust), ("10.7.0.0/24", Some(Trust::Open)));
+        assert_eq!(request.dns, ["10.7.0.53", "10.7.0.54"]);
+        let range = set("--subnet 10.7.0.0/24 --range 10.7.0.128/25").unwrap().range;
+        assert_eq!(range.as_deref(), Some("10.7.0.128/25"));
+        assert!(set("--subnet 10.7.0.0/24 --dhcp").unwrap().dhcp);
+        let kept = set("--subnet 10.7.0.0/24 --keep-addresses all").unwrap().keep_addresses;
+        assert_eq!(kept, Some(KeptAddresses::All));
+    }
+
+    #[test]
+    fn what_cannot_be_is_refused_before_it_is_sent() {
+        for flags in [
+            "",
+            "--subnet 10.7.0.1/24",
+            "--subnet 10.7.0.0/24 --dhcp --range 10.7.0.128/25",
+            "--subnet 10.7.0.0/24 --trust some",
+            "--subnet 10.7.0.0/24 --keep-addresses some",
+            "--subnet 10.7.0.0/24 --dhcp --keep-addresses all",
+        ] {
+            assert!(set(flags).is_none(), "{flags}");
+        }
+    }
+}

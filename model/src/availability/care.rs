@@ -1,0 +1,213 @@
+//! What the owner of a container VM wants done when it or its host fails, read from its labels.
+//!
+//! | label | values |
+//! |---|---|
+//! | `berth.ha` | `exactly-one`, `at-least-one`, `off` |
+//! | `berth.ha.delta` | `expendable`, `kept` |
+//! | `berth.ha.isolation` | `leave`, `shut-down`, `power-off` |
+//! | `berth.ha.after` | names of containers, with commas; each may have `:started`, `:healthy` or `:30s` |
+//! | `berth.ha.unhealthy` | `restart`, `leave` |
+//! | `berth.ha.restarts`, `berth.ha.relocations` | 0 to 100 |
+//! | `berth.ha.move` | `live`, `cold`, `never` |
+//! | `berth.ha.failback` | `true`, `false` |
+
+use super::IsolationResponse;
+use crate::container::ContainerSpec;
+use crate::rejection::Rejection;
+use serde::{Deserialize, Serialize};
+use std::ops::Bound;
+
+const LABEL: &str = "berth.ha";
+const DEPENDENCIES_MAX: usize = 16;
+const DELAY_SECONDS_MAX: u32 = 300;
+const TRIES_MAX: u32 = 100;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Care {
+    pub promise: Promise,
+    /// Whether it is started elsewhere at all. One that removes itself is not: it has ended with its host.
+    pub fails_over: bool,
+    /// A delta that is lost with its host may be replaced by an empty one.
+    pub delta_is_expendable: bool,
+    /// `None` leaves it to the cluster.
+    pub isolation: Option<IsolationResponse>,
+    /// Where they were lost too, these come first.
+    pub after: Vec<Dependency>,
+    pub restarts_unhealthy: bool,
+    /// How often its restart policy starts it again on the same host before it tries another; `None` is 0, and
+    /// without `relocations` too it leaves the host to placement each time.
+    pub restarts: Option<u32>,
+    /// How many other hosts it then tries before it stays down; `None` for any number.
+    pub relocations: Option<u32>,
+    pub mobility: Mobility,
+    /// It is moved to a host that its rules prefer, once that is there again.
+    pub fails_back: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+#[serde(rename_all = "kebab-case")]
+pub enum Promise {
+    /// It is started elsewhere only when it is proved not to run any more.
+    ExactlyOne,
+    /// It may be started elsewhere without that proof.
+    AtLeastOne,
+}
+
+/// How it leaves a host that is drained, or too busy.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Mobility {
+    /// While it runs.
+    Live,
+    /// By a stop and a start.
+    Cold,
+    /// Only when an operator names it.
+    Never,
+}
+
+/// Another container of the same endpoint.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Dependency {
+    pub name: String,
+    pub readiness: Readiness,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Readiness {
+    /// So many seconds after its process has started.
+    Started { seconds: u32 },
+    /// Its health check passes; of one without, as `Started`.
+    Healthy,
+}
+
+impl Care {
+    /// Labels that cannot be read count as not there: the container is older than their meaning.
+    pub fn of(spec: &ContainerSpec) -> Care {
+        Care::read(spec).unwrap_or_else(|_| Care::usual(usual_promise(spec)))
+    }
+
+    /// Names the first label that is unknown, or whose value is.
+    pub fn read(spec: &ContainerSpec) -> Result<Care, Rejection> {
+        let promise = match (spec.labels.get(LABEL).map(String::as_str), usual_promise(spec)) {
+            (Some("exactly-one"), _) => Promise::ExactlyOne,
+            (Some(value @ "at-least-one"), Promise::ExactlyOne) => {
+                let rule = "exactly-one or off, for it has a volume or an address of its own";
+                return Err(invalid(LABEL, value, rule));
+            }
+            (Some("at-least-one" | "off") | None, usual) => usual,
+            (Some(value), _) => {
+                return Err(invalid(LABEL, value, "exactly-one, at-least-one or off"));
+            }
+        };
+        let mut care = Care::usual(promise);
+        care.fails_over = spec.labels.get(LABEL).is_none_or(|value| value != "off");
+        let from = (Bound::Excluded(LABEL), Bound::Unbounded);
+        let labels = spec.labels.range::<str, _>(from);
+        for (label, value) in labels.take_while(|(label, _)| label.starts_with(LABEL)) {
+            if let Some(name) = label[LABEL.len()..].strip_prefix('.') {
+                care.take(name, value).map_err(|rule| invalid(label, value, rule))?;
+            }
+        }
+        Ok(care)
+    }
+
+    fn usual(promise: Promise) -> Care {
+        Care {
+            promise,
+            fails_over: true,
+            delta_is_expendable: promise == Promise::AtLeastOne,
+            isolation: None,
+            after: Vec::new(),
+            restarts_unhealthy: false,
+            restarts: None,
+            relocations: None,
+            mobility: Mobility::Live,
+            fails_back: true,
+        }
+    }
+
+    /// An error is what the value should be.
+    fn take(&mut self, name: &str, value: &str) -> Result<(), &'static str> {
+        let tries = || value.parse().ok().filter(|tries| *tries <= TRIES_MAX).ok_or("0 to 100");
+        match (name, value) {
+            ("delta", "expendable" | "kept") => self.delta_is_expendable = value == "expendable",
+            ("delta", _) => return Err("expendable or kept"),
+            ("isolation", "leave") => self.isolation = Some(IsolationResponse::Leave),
+            ("isolation", "shut-down") => self.isolation = Some(IsolationResponse::ShutDown),
+            ("isolation", "power-off") => self.isolation = Some(IsolationResponse::PowerOff),
+            ("isolation", _) => return Err("leave, shut-down or power-off"),
+            ("after", _) => {
+                self.after = dependencies(value).ok_or(
+                    "up to 16 names with commas, each alone or with :started, :healthy or :1s to :300s",
+                )?;
+            }
+            ("unhealthy", "restart" | "leave") => self.restarts_unhealthy = value == "restart",
+            ("unhealthy", _) => return Err("restart or leave"),
+            ("restarts", _) => self.restarts = Some(tries()?),
+            ("relocations", _) => self.relocations = Some(tries()?),
+            ("move", "live") => self.mobility = Mobility::Live,
+            ("move", "cold") => self.mobility = Mobility::Cold,
+            ("move", "never") => self.mobility = Mobility::Never,
+            ("move", _) => return Err("live, cold or never"),
+            ("failback", "true" | "false") => self.fails_back = value == "true",
+            ("failback", _) => return Err("true or false"),
+            _ => {
+                return Err("there is no such label; below berth.ha are after, delta, failback, \
+                            isolation, move, relocations, restarts and unhealthy");
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Exactly one of what would do harm twice: it has a volume, or an address that others count on.
+fn usual_promise(spec: &ContainerSpec) -> Promise {
+    let has_address = spec.network.attachments().is_some_and(|attachments| {
+        !attachments.uplinks.is_empty() || attachments.nics.iter().any(|nic| nic.fixed)
+    });
+    if has_address || !spec.mounted().is_empty() {
+        Promise::ExactlyOne
+    } else {
+        Promise::AtLeastOne
+    }
+}
+
+fn dependencies(text: &str) -> Option<Vec<Dependency>> {
+    let read = |text: &str| {
+        let (name, condition) = text.trim().split_once(':').unwrap_or((text.trim(), "started"));
+        let readiness = match condition {
+            "started" => Readiness::Started { seconds: 0 },
+            "healthy" => Readiness::Healthy,
+            delay => {
+                let seconds = delay.strip_suffix('s')?.parse().ok()?;
+                (seconds <= DELAY_SECONDS_MAX).then_some(Readiness::Started { seconds })?
+            }
+        };
+        (!name.is_empty()).then(|| Dependency { name: name.to_owned(), readiness })
+    };
+    let all: Vec<Dependency> = text.split(',').map(read).collect::<Option<_>>()?;
+    (all.len() <= DEPENDENCIES_MAX).then_some(all)
+}
+
+fn invalid(label: &str, value: &str, rule: &str) -> Rejection {
+    let what = format!("value of the label {label}");
+    Rejection::Invalid { what, value: value.to_owned(), rule: rule.to_owned() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn dependencies_are_names_with_what_makes_them_ready() {
+        let read = dependencies("db:healthy, cache,queue:30s").unwrap();
+        let read: Vec<_> = read.iter().map(|one| (one.name.as_str(), one.readiness)).collect();
+        let started = |seconds| Readiness::Started { seconds };
+        assert_eq!(
+            read,
+            [("db", Readiness::Healthy), ("cache", started(0)), ("queue", started(30))]
+        );
+        for wrong in ["", "db:", ":healthy", "db:301s", "db:-1s", "db:soon", "a,,b"] {
+            assert_eq!(dependencies(wrong), None, "{wrong}");
+        }
+    }
+}

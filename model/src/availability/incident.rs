@@ -1,0 +1,239 @@
+//! The record of one silence of one host, or of its loss of datastores: what was found, what was done, and when.
+
+use crate::ids::{ClusterId, ContainerId, DatastoreId, Epoch, HostId};
+use crate::revision::Incarnation;
+use crate::units::Timestamp;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::fmt;
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Incident {
+    /// From 1, in the cell.
+    pub number: u64,
+    pub host: HostId,
+    /// As it was then: the record outlives the host.
+    pub host_name: String,
+    pub cluster: ClusterId,
+    /// When the host was called silent, or told of its loss.
+    pub began: Timestamp,
+    pub finding: Finding,
+    pub found_at: Timestamp,
+    pub evidence: Vec<Evidence>,
+    /// The host is known to be off, by a fence command or an operator.
+    pub off: Option<Proof>,
+    /// The newest; it names all runs that are [`Fate::Fenced`].
+    pub fence: Option<FenceNumber>,
+    pub casualties: BTreeMap<ContainerId, Casualty>,
+    /// When the host was heard again, or removed; of a lost datastore, when nothing there waited for it any more.
+    pub ended: Option<Timestamp>,
+    /// What happened to the host, oldest first; the newest 64.
+    pub timeline: Vec<(Timestamp, Milestone)>,
+}
+
+/// What is the matter with a host.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+#[serde(rename_all = "kebab-case")]
+pub enum Finding {
+    /// Not known yet.
+    Suspect,
+    /// Its keeper lives and its node does not. Container VMs go on.
+    AgentDown,
+    /// It lives, and reaches others but no leader. Container VMs go on.
+    Partitioned,
+    /// It lives, and reaches nobody.
+    Isolated,
+    /// Its leases have ended.
+    Dead,
+    /// It has been silent for long, and nobody can read a lease of it.
+    Unheard,
+    /// It is connected, and has lost a datastore with disks of its runs. An incident has this finding from its
+    /// beginning to its end, or never.
+    DatastoreLost,
+}
+
+/// What another host read in a lease of the silent one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Evidence {
+    pub witness: HostId,
+    pub datastore: DatastoreId,
+    pub lease: super::witness::LeaseSeen,
+}
+
+/// Names one fence among all that a cell ever ordered, in whatever incarnation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct FenceNumber {
+    pub incarnation: Incarnation,
+    /// From 1, in the incarnation.
+    pub count: u64,
+}
+
+/// Why fenced runs are taken to have ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Proof {
+    /// The host's lease there had ended after the fence was written there. It holds for what has a disk on that
+    /// datastore, and for what is at-least-one.
+    LeaseEnded(DatastoreId),
+    /// The host's keeper says that it ended them.
+    Obeyed,
+    /// The host's fence command succeeded.
+    Command,
+    /// An operator says that the host is off.
+    Operator,
+    /// None but the time that has passed; it holds for what is at-least-one.
+    Timer,
+    /// The host came back and told of the end itself.
+    Reported,
+}
+
+/// A run that was on the host when it was fenced.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Casualty {
+    /// As it was then.
+    pub name: String,
+    pub epoch: Epoch,
+    /// How long it may take to stop by itself; 0 cuts its power.
+    pub grace_seconds: u32,
+    pub fate: Fate,
+    /// Since when that is so.
+    pub since: Timestamp,
+    /// Once there is one, and when it came.
+    pub proof: Option<(Proof, Timestamp)>,
+    /// Its delta was lost with the host, and replaced by an empty one.
+    pub fresh_delta: bool,
+    /// It had been given up without proof and went on until then, by its host's clock.
+    pub overlapped_until: Option<Timestamp>,
+    /// When it was ordered to end.
+    pub decided: Timestamp,
+    /// Its last start failed because a disk was locked.
+    pub is_locked_out: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Fate {
+    /// It is to end, and may still run.
+    Fenced,
+    /// It has ended; the container VM waits for its turn.
+    Queued,
+    /// The container VM waits for a place, starts, or is tried again after so many starts that failed.
+    Restarting { failures: u32 },
+    /// The container VM runs again.
+    Restarted { host: HostId },
+    /// It has ended and is not started again: it was stopped or removed.
+    Ended,
+}
+
+/// Why a run on a lost host is left where it is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Hindrance {
+    #[error("its host may be running it")]
+    HostLives,
+    #[error("its isolation response is to leave it running")]
+    Leave,
+    #[error("it has the label berth.ha=off")]
+    Off,
+    #[error("it is exactly-one, and nothing proves that it has ended; `berth host fence` says so")]
+    NoProof,
+    #[error("it asked for this host")]
+    Pinned,
+    #[error("it is being migrated, and its other host has yet to say where it is")]
+    Moving,
+    #[error("no other host reaches one of its volumes")]
+    VolumeLost,
+    #[error("no other host reaches its image")]
+    ImageLost,
+    #[error("no other host reaches its delta, which berth.ha.delta=expendable would replace")]
+    DeltaLost,
+    #[error("no datastore has room for another delta")]
+    NoDatastore,
+    #[error("its host reaches all of its disks")]
+    Unharmed,
+    #[error("no other host has seen its host's lease on the lost datastore end")]
+    LeaseLasts,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Milestone {
+    Found(Finding),
+    /// So many runs more are to end.
+    Fenced {
+        runs: u32,
+    },
+    /// So many have.
+    Proved {
+        proof: Proof,
+        runs: u32,
+    },
+    /// The last of them runs again, or stays down for good.
+    Recovered,
+    Returned,
+    Removed,
+    DatastoreLost(DatastoreId),
+    /// No run on the host has a disk on a datastore that it has lost.
+    Cleared,
+    /// The host that had lost a datastore is silent, which is another incident.
+    FellSilent,
+}
+
+impl Finding {
+    /// As the API, metrics and logs name it.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Finding::Suspect => "suspect",
+            Finding::AgentDown => "agent-down",
+            Finding::Partitioned => "partitioned",
+            Finding::Isolated => "isolated",
+            Finding::Dead => "dead",
+            Finding::Unheard => "unheard",
+            Finding::DatastoreLost => "datastore-lost",
+        }
+    }
+
+    pub const ALL: [Finding; 7] = [
+        Finding::Suspect,
+        Finding::AgentDown,
+        Finding::Partitioned,
+        Finding::Isolated,
+        Finding::Dead,
+        Finding::Unheard,
+        Finding::DatastoreLost,
+    ];
+}
+
+impl Proof {
+    /// As the API, metrics and logs name it.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Proof::LeaseEnded(_) => "lease-ended",
+            Proof::Obeyed => "obeyed",
+            Proof::Command => "command",
+            Proof::Operator => "operator",
+            Proof::Timer => "timer",
+            Proof::Reported => "reported",
+        }
+    }
+}
+
+impl Fate {
+    /// Whether more is to come of it.
+    pub const fn is_open(self) -> bool {
+        match self {
+            Fate::Fenced | Fate::Queued | Fate::Restarting { .. } => true,
+            Fate::Restarted { .. } | Fate::Ended => false,
+        }
+    }
+}
+
+impl Incident {
+    /// Whether the host is still silent, or one of its container VMs still on its way.
+    pub fn is_open(&self) -> bool {
+        self.ended.is_none() || self.casualties.values().any(|casualty| casualty.fate.is_open())
+    }
+}
+
+/// Fit for the name of a file.
+impl fmt::Display for FenceNumber {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}-{}", self.incarnation.0, self.count)
+    }
+}

@@ -1,0 +1,31 @@
+//! What becomes of container VMs whose host is lost.
+//!
+//! ```text
+//!  host silent ─► witnesses read its leases ─► Finding ─► Fence ─► Proof ─► started elsewhere
+//!                    (`witness`)                  └──────── `Incident` ────────┘
+//! ```
+//! An operator says how by an [`AvailabilityPolicy`] for each cluster, an owner by the labels that [`Care`] reads.
+
+mod care;
+mod incident;
+mod locks;
+mod policy;
+pub mod witness;
+
+pub use care::{Care, Dependency, Mobility, Promise, Readiness};
+pub use incident::{
+    Casualty, Evidence, Fate, FenceNumber, Finding, Hindrance, Incident, Milestone, Proof,
+};
+pub use locks::{DISK_IS_LOCKED, Locks};
+pub use policy::{
+    AvailabilityPolicy, Balancing, BalancingGoal, BalancingMode, IsolationResponse,
+    MigrationLimits, ShutdownPolicy,
+};
+
+/// Label of hosts whose node reads the leases of others, and whose keeper obeys fences. Its value is
+/// [`FENCES_STRONG`] or [`FENCES_WEAK`].
+pub const FENCES_LABEL: &str = "berth.fences";
+/// A watchdog resets the host if its keeper fails.
+pub const FENCES_STRONG: &str = "strong";
+/// If its keeper fails while container VMs go on, only the locks on their disks keep second ones from running.
+pub const FENCES_WEAK: &str = "weak";

@@ -1,0 +1,185 @@
+//! How a cluster meets the loss of hosts, and when and how fast it moves what runs.
+
+use crate::rejection::Rejection;
+use crate::units::Bytes;
+use serde::{Deserialize, Serialize};
+use std::net::SocketAddr;
+use std::ops::RangeInclusive;
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AvailabilityPolicy {
+    /// Off: hosts are watched and incidents recorded, but nothing is fenced or moved unless an operator asks.
+    pub armed: bool,
+    /// How long a host's lease on a datastore lasts without renewal. 5 to 600.
+    pub lease_seconds: u32,
+    /// After so long a silence of a host whose leases nobody can read, what is at-least-one starts elsewhere.
+    /// `lease_seconds` to 86,400.
+    pub unheard_seconds: u32,
+    /// For container VMs that do not say otherwise.
+    pub isolation: IsolationResponse,
+    /// A host that gets a TCP answer from one of these is not isolated. At most 8.
+    pub isolation_addresses: Vec<SocketAddr>,
+    /// Restarts that are under way at once, for each host that is left. 1 to 256.
+    pub restarts_per_host: u32,
+    /// The same for each datastore. 1 to 4,096.
+    pub restarts_per_datastore: u32,
+    pub shutdown: ShutdownPolicy,
+    /// Whether what left a host for its maintenance returns afterwards.
+    pub move_back: bool,
+    pub migration: MigrationLimits,
+    pub balancing: Balancing,
+}
+
+/// What becomes of a container VM on a host that lives and reaches nobody.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+#[serde(rename_all = "kebab-case")]
+pub enum IsolationResponse {
+    /// It goes on there.
+    Leave,
+    /// It is stopped as `docker stop` would, and started elsewhere.
+    ShutDown,
+    /// Its power is cut, and it is started elsewhere.
+    PowerOff,
+}
+
+/// What becomes of the container VMs of a host that an operator is about to switch off.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+#[serde(rename_all = "kebab-case")]
+pub enum ShutdownPolicy {
+    /// `freeze` for a reboot, else `failover`.
+    Conditional,
+    /// They are stopped, and start there again when it is back.
+    Freeze,
+    /// They are stopped, and started elsewhere.
+    Failover,
+    /// They are moved while they run.
+    Migrate,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MigrationLimits {
+    /// At once from or to one host. 1 to 32.
+    pub per_host: u32,
+    /// At once of container VMs on one datastore. 1 to 256.
+    pub per_datastore: u32,
+    /// At once in the cluster, whose network they share. 1 to 1,024.
+    pub per_cluster: u32,
+    /// A second, for each; at least 1 MiB. `None` for what the network gives.
+    pub bandwidth: Option<Bytes>,
+    /// One that takes longer is given up. 5 to 86,400.
+    pub seconds: u32,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Balancing {
+    pub mode: BalancingMode,
+    pub goal: BalancingGoal,
+    /// 1 moves only for large gains, 5 for small ones too.
+    pub threshold: u8,
+    /// An imbalance must last so long before anything moves for it. 0 to 86,400.
+    pub hold_seconds: u32,
+    /// How often one container VM is moved for it in an hour. 1 to 60.
+    pub moves_per_hour: u32,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+#[serde(rename_all = "kebab-case")]
+pub enum BalancingMode {
+    Off,
+    /// Moves are proposed; an operator makes them.
+    Advise,
+    Automatic,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+#[serde(rename_all = "kebab-case")]
+pub enum BalancingGoal {
+    /// Hosts are charged alike.
+    Reservations,
+    /// Hosts are measured to be alike busy.
+    Use,
+    /// As few hosts as possible run anything.
+    Pack,
+}
+
+impl AvailabilityPolicy {
+    /// Of clusters that were given none.
+    pub const DEFAULT: AvailabilityPolicy = AvailabilityPolicy {
+        armed: true,
+        lease_seconds: 10,
+        unheard_seconds: 60,
+        isolation: IsolationResponse::ShutDown,
+        isolation_addresses: Vec::new(),
+        restarts_per_host: 8,
+        restarts_per_datastore: 64,
+        shutdown: ShutdownPolicy::Conditional,
+        move_back: false,
+        migration: MigrationLimits {
+            per_host: 2,
+            per_datastore: 16,
+            per_cluster: 32,
+            bandwidth: None,
+            seconds: 300,
+        },
+        balancing: Balancing {
+            mode: BalancingMode::Advise,
+            goal: BalancingGoal::Reservations,
+            threshold: 3,
+            hold_seconds: 60,
+            moves_per_hour: 2,
+        },
+    };
+
+    /// Names the first value that is out of its bounds.
+    pub fn validate(&self) -> Result<(), Rejection> {
+        let (migration, balancing) = (&self.migration, &self.balancing);
+        let addresses = u32::try_from(self.isolation_addresses.len()).unwrap_or(u32::MAX);
+        within("lease in seconds", self.lease_seconds, 5..=600)?;
+        within("unheard time in seconds", self.unheard_seconds, self.lease_seconds..=86_400)?;
+        within("number of isolation addresses", addresses, 0..=8)?;
+        within("number of restarts per host", self.restarts_per_host, 1..=256)?;
+        within("number of restarts per datastore", self.restarts_per_datastore, 1..=4096)?;
+        within("number of migrations per host", migration.per_host, 1..=32)?;
+        within("number of migrations per datastore", migration.per_datastore, 1..=256)?;
+        within("number of migrations per cluster", migration.per_cluster, 1..=1024)?;
+        within("time limit of a migration in seconds", migration.seconds, 5..=86_400)?;
+        within("balancing threshold", balancing.threshold.into(), 1..=5)?;
+        within("hold time in seconds", balancing.hold_seconds, 0..=86_400)?;
+        within("number of moves per hour", balancing.moves_per_hour, 1..=60)?;
+        match migration.bandwidth {
+            Some(bandwidth) if bandwidth < Bytes::mib(1) => Err(Rejection::Invalid {
+                what: "bandwidth of a migration".to_owned(),
+                value: bandwidth.to_string(),
+                rule: "at least 1 MiB a second".to_owned(),
+            }),
+            Some(_) | None => Ok(()),
+        }
+    }
+}
+
+impl Default for AvailabilityPolicy {
+    fn default() -> Self {
+        Self::DEFAULT
+    }
+}
+
+fn within(what: &str, value: u32, bounds: RangeInclusive<u32>) -> Result<(), Rejection> {
+    if bounds.contains(&value) {
+        return Ok(());
+    }
+    let rule = format!("{} to {}", bounds.start(), bounds.end());
+    Err(Rejection::Invalid { what: what.to_owned(), value: value.to_string(), rule })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_timer_out_of_bounds_is_named_with_its_bounds() {
+        assert_eq!(AvailabilityPolicy::DEFAULT.validate(), Ok(()));
+        let long = AvailabilityPolicy { lease_seconds: 90, ..AvailabilityPolicy::DEFAULT };
+        let refused = long.validate().unwrap_err().to_string();
+        assert_eq!(refused, "`60` is not a valid unheard time in seconds: 90 to 86400");
+    }
+}

@@ -1,0 +1,137 @@
+//! What the two nodes of a migration say to each other, on a stream of
+//! [`crate::stream::StreamRequest::HandOver`].
+//!
+//! ```text
+//!  source:  Offer          State, State, …      Whole            Cost
+//!  target:         Ready      Took, Took, …            WentOn
+//! ```
+//! Either may end it with `GivenUp`. Nothing here decides whose the run is, see [`crate::migration`].
+
+use crate::exec::ExecState;
+use crate::guest::{ExitStatus, HostToGuest};
+use crate::health::HealthReport;
+use crate::ids::{DatastoreId, Epoch, ExecId};
+use crate::migration::MigrationCost;
+use crate::stream::bytes;
+use crate::units::{Bytes, Timestamp};
+use serde::{Deserialize, Serialize};
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Handover {
+    Offer(Box<Offer>),
+    /// A machine of that shape waits.
+    Ready,
+    /// The next piece of what one hypervisor tells the other.
+    State(#[serde(with = "bytes")] Vec<u8>),
+    /// So many bytes of it the target's hypervisor has taken in all.
+    Took(u64),
+    /// That was all, and the source's machine is halted until the two have decided.
+    Whole {
+        /// Until now.
+        cost: MigrationCost,
+        link: Box<AgentLink>,
+    },
+    /// The guest runs on the target.
+    WentOn,
+    /// With the downtime by the source's clock, until it heard of that.
+    Cost(MigrationCost),
+    GivenUp(String),
+    /// Just before `Whole`, for each that the source knows in the run.
+    Exec(Box<MovedExec>),
+    /// Before `Ready`, where disks are copied or the base disk is out of reach: files, up to a `Keep`.
+    Wants {
+        base: bool,
+    },
+    /// A piece of one that lies beside the delta.
+    File {
+        name: String,
+        offset: u64,
+        #[serde(with = "bytes")]
+        bytes: Vec<u8>,
+    },
+    /// The files so far are to be on the disk; answered with `Kept`.
+    Keep,
+    Kept,
+    /// After `Ready`, either way: what the hypervisors say of one of the disks that are copied. None is the end.
+    Disk {
+        position: u8,
+        #[serde(with = "bytes")]
+        bytes: Vec<u8>,
+    },
+    /// After `Whole`, where the delta is copied: the source is to decide. Answered with `Yours` once it has.
+    HasAll,
+    Yours,
+}
+
+/// What a target has to know of a run beside its order.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Offer {
+    pub shape: Shape,
+    pub started_at: Timestamp,
+    /// Up to where the guest may write its log.
+    pub log_credit: u64,
+}
+
+/// A machine as it was started; the order of its run may have changed since.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Shape {
+    pub vcpus: u64,
+    pub memory: Bytes,
+    pub cpu_model: String,
+    /// That its guest sees: one or more.
+    pub numa_nodes: u16,
+    pub balloon: bool,
+    /// Holds the base disk that its guest has mounted. That of another need not have the same bytes.
+    pub image_datastore: DatastoreId,
+}
+
+/// The source's end of the link to the guest's agent, as it is once the guest is halted. The target goes on with it, so
+/// that to the agent a connection broke and no more.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AgentLink {
+    /// As `berth_wire::channel` saves an endpoint.
+    #[serde(with = "bytes")]
+    pub channel: Vec<u8>,
+    /// For room in that.
+    pub waiting: Vec<HostToGuest>,
+    /// What the agent has said of the main process, and does not say again.
+    pub running: bool,
+    pub exited: Option<ExitStatus>,
+    pub health: Option<HealthReport>,
+    /// Bytes of its stdin that were sent, and up to where more may be.
+    pub stdin_sent: u64,
+    pub stdin_upto: u64,
+    /// What waits for credit or room: bytes, or else the end.
+    #[serde(with = "bytes")]
+    pub stdin_rest: Vec<u8>,
+    pub stdin_ends: bool,
+    pub beside: Vec<Conversation>,
+}
+
+/// How far node and agent have come with a process beside the main one, see [`crate::exec`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Conversation {
+    /// As the agent knows it.
+    pub number: u32,
+    /// An errand has none.
+    pub exec: Option<ExecId>,
+    /// Once it has started.
+    pub pid: Option<u32>,
+    pub stdin_sent: u64,
+    pub stdin_upto: u64,
+    /// What its output has cost so far, and may cost in all.
+    pub output_heard: u64,
+    pub output_upto: u64,
+}
+
+/// An exec as clients know it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MovedExec {
+    pub exec: ExecId,
+    pub epoch: Epoch,
+    pub state: ExecState,
+    /// How often it has moved, this time included.
+    pub leg: u64,
+    /// A client may come after it.
+    pub has_client: bool,
+}

@@ -1,0 +1,92 @@
+//! Moving a run to another host while it goes on.
+//!
+//! ```text
+//!  Migrate ─► source: Want::Send ─── memory ───► target: Want::Receive
+//!                          └─► <container>/migration.<name>: "moved" or "stayed", whoever writes first ◄─┘
+//!                                   └─► VmMoved or VmStayed, from either node
+//! ```
+//! A run keeps its epoch, and with it its log. The target writes "moved" once it has all of the machine, and only
+//! then lets it go on; either node writes "stayed" to give up, and only then does the source go on. So the two
+//! settle it without a leader, and the fleet learns of it afterwards. Where the delta is copied, and that
+//! directory with it, the source's counts, and the target asks the source to write "moved".
+
+use crate::ids::{DatastoreId, HostId, VolumeId};
+use crate::revision::Incarnation;
+use crate::stream::BringOrder;
+use crate::units::Bytes;
+use serde::{Deserialize, Serialize};
+use std::fmt;
+
+/// Label of hosts whose node sends and receives machines. Those with the same value can have each other's.
+pub const MIGRATES_LABEL: &str = "berth.migrates";
+/// Label of hosts whose node takes disks along that the other host does not reach.
+pub const MIRRORS_LABEL: &str = "berth.mirrors";
+
+/// Names one migration among all that a cell ever ordered, in whatever incarnation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct MigrationNumber {
+    pub incarnation: Incarnation,
+    /// From 1, in the incarnation.
+    pub count: u64,
+}
+
+/// What both nodes are told.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MigrationOrder {
+    pub number: MigrationNumber,
+    pub from: HostId,
+    pub to: HostId,
+    /// `address:port` of the target's stream listener.
+    pub address: String,
+    /// A second; `None` for what the network gives.
+    pub bandwidth: Option<Bytes>,
+    /// After so long each node gives it up.
+    pub seconds: u32,
+    /// It is to be given up, unless it is decided already.
+    pub cancelled: bool,
+    pub copies: Copies,
+}
+
+/// What the target does not reach, and the datastores on which it gets that.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Copies {
+    /// With all that lies beside it.
+    pub delta: Option<DatastoreId>,
+    pub volumes: Vec<(VolumeId, DatastoreId)>,
+    /// For later starts; only along with a disk.
+    pub image: Option<BringOrder>,
+}
+
+/// Of memory and disks, as far as the source knows: what is written meanwhile adds to both.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Progress {
+    pub left: Bytes,
+    pub total: Bytes,
+}
+
+/// What a migration took, as far as the node that tells of it knows.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MigrationCost {
+    pub total_ms: u64,
+    /// From the source's halt until the target's guest went on.
+    pub downtime_ms: u64,
+    pub sent: Bytes,
+}
+
+impl Copies {
+    pub fn is_empty(&self) -> bool {
+        self.delta.is_none() && self.volumes.is_empty()
+    }
+
+    /// Where the copy of this one lies, if it has one.
+    pub fn of_volume(&self, id: VolumeId) -> Option<DatastoreId> {
+        self.volumes.iter().find(|(volume, _)| *volume == id).map(|(_, datastore)| *datastore)
+    }
+}
+
+/// Fit for the name of a file.
+impl fmt::Display for MigrationNumber {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}-{}", self.incarnation.0, self.count)
+    }
+}

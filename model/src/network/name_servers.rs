@@ -1,0 +1,53 @@
+//! Who asks the name servers that a client names for a container behind a gateway of ours. Pure.
+//!
+//! A gateway asks from its host, where an address of the container's networks is some other
+//! machine's, and loopback the host's own. Those the guest asks itself, once the gateway has said
+//! that it cannot help.
+//!
+//! Promises: they are asked in the client's order. Does not: say whether one may be reached.
+
+use super::Network;
+use std::net::{IpAddr, Ipv4Addr};
+
+/// Where containers of Docker Engine have what a gateway is here.
+const EMBEDDED: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
+
+/// With both empty, the gateway asks those of its host.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NameServers {
+    pub by_gateway: Vec<IpAddr>,
+    /// The first that only the guest reaches, and all behind it.
+    pub by_guest: Vec<IpAddr>,
+}
+
+impl NameServers {
+    /// `networks` are those that the container is on. A gateway of ours is asked anyway, and left out.
+    pub fn divide(named: &[IpAddr], networks: &[&Network]) -> NameServers {
+        let is_ours = |server: IpAddr| {
+            server == IpAddr::V4(EMBEDDED) || networks.iter().any(|it| is_gateway(it, server))
+        };
+        let mut by_gateway: Vec<IpAddr> = named.to_vec();
+        by_gateway.retain(|server| !is_ours(*server));
+        let first = by_gateway.iter().position(|server| {
+            server.is_loopback() || networks.iter().any(|network| is_on(network, *server))
+        });
+        let by_guest = first.map_or_else(Vec::new, |first| by_gateway.split_off(first));
+        NameServers { by_gateway, by_guest }
+    }
+}
+
+/// The router of the building is a server like any other.
+fn is_gateway(network: &Network, address: IpAddr) -> bool {
+    let address = match address {
+        IpAddr::V4(address) => Some(address),
+        IpAddr::V6(address) => network.subnet6.and_then(|subnet| subnet.whose(address)),
+    };
+    network.outer.is_none() && address == Some(network.gateway)
+}
+
+fn is_on(network: &Network, address: IpAddr) -> bool {
+    match address {
+        IpAddr::V4(address) => network.subnet.contains(address),
+        IpAddr::V6(address) => network.subnet6.is_some_and(|subnet| subnet.contains(address)),
+    }
+}

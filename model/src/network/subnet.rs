@@ -1,0 +1,197 @@
+//! Subnets, and how they are read from text. Pure.
+
+use serde::{Deserialize, Serialize};
+use std::fmt;
+use std::net::{Ipv4Addr, Ipv6Addr};
+use std::ops::RangeInclusive;
+use std::str::FromStr;
+
+/// `172.18.0.0/16`. Read from text, it has no bits behind the prefix, and a prefix from 8 to 30.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Subnet {
+    pub address: Ipv4Addr,
+    pub prefix: u8,
+}
+
+/// `fd00:1::/64`. An address in it ends with an IPv4 address: who has the one has the other. Read
+/// from text, it has no bits behind the prefix, and a prefix from 48 to 96.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Subnet6 {
+    pub address: Ipv6Addr,
+    pub prefix: u8,
+}
+
+/// A text that is not what was wanted.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("`{text}` is not {kind}: expected {expected}")]
+pub struct ParseError {
+    kind: &'static str,
+    expected: String,
+    text: String,
+}
+
+impl ParseError {
+    pub(super) fn new(kind: &'static str, expected: impl Into<String>, text: &str) -> ParseError {
+        ParseError { kind, expected: expected.into(), text: text.chars().take(120).collect() }
+    }
+}
+
+impl Subnet {
+    pub fn contains(&self, address: Ipv4Addr) -> bool {
+        address & self.mask() == self.address & self.mask()
+    }
+
+    pub fn overlaps(&self, other: &Subnet) -> bool {
+        self.contains(other.address) || other.contains(self.address)
+    }
+
+    pub fn mask(&self) -> Ipv4Addr {
+        let host_bits = u32::MAX.checked_shr(self.prefix.into()).unwrap_or(0);
+        Ipv4Addr::from_bits(!host_bits)
+    }
+
+    /// Without the first and the last, which no host may have.
+    pub fn addresses(&self) -> RangeInclusive<u32> {
+        let first = (self.address & self.mask()).to_bits();
+        let last = (self.address | !self.mask()).to_bits();
+        first.saturating_add(1)..=last.saturating_sub(1)
+    }
+}
+
+impl fmt::Display for Subnet {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}", self.address, self.prefix)
+    }
+}
+
+impl FromStr for Subnet {
+    type Err = ParseError;
+
+    fn from_str(text: &str) -> Result<Subnet, ParseError> {
+        let wrong = |expected: &str| ParseError::new("a subnet", expected, text);
+        let read = || {
+            let (address, prefix) = text.split_once('/')?;
+            Some(Subnet { address: address.parse().ok()?, prefix: prefix.parse().ok()? })
+        };
+        let subnet = read().ok_or_else(|| wrong("an IPv4 one such as 172.18.0.0/16"))?;
+        if !(8..=30).contains(&subnet.prefix) {
+            return Err(wrong("a prefix from 8 to 30"));
+        }
+        let cut = Subnet { address: subnet.address & subnet.mask(), ..subnet };
+        if cut != subnet {
+            return Err(wrong(&cut.to_string()));
+        }
+        Ok(subnet)
+    }
+}
+
+impl Subnet6 {
+    pub fn contains(&self, address: Ipv6Addr) -> bool {
+        (self.address.to_bits() ^ address.to_bits()).leading_zeros() >= u32::from(self.prefix)
+    }
+
+    /// Of whoever has this address on the same network.
+    pub fn of(&self, address: Ipv4Addr) -> Ipv6Addr {
+        Ipv6Addr::from_bits(self.address.to_bits() | u128::from(address.to_bits()))
+    }
+
+    /// Whose it is, if it is one of these.
+    pub fn whose(&self, address: Ipv6Addr) -> Option<Ipv4Addr> {
+        let last = u32::try_from(address.to_bits() & u128::from(u32::MAX)).ok()?;
+        Some(Ipv4Addr::from_bits(last)).filter(|found| self.of(*found) == address)
+    }
+}
+
+impl fmt::Display for Subnet6 {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}", self.address, self.prefix)
+    }
+}
+
+impl FromStr for Subnet6 {
+    type Err = ParseError;
+
+    fn from_str(text: &str) -> Result<Subnet6, ParseError> {
+        let wrong = |expected: &str| ParseError::new("a subnet", expected, text);
+        let read = || {
+            let (address, prefix) = text.split_once('/')?;
+            Some(Subnet6 { address: address.parse().ok()?, prefix: prefix.parse().ok()? })
+        };
+        let subnet = read().ok_or_else(|| wrong("an IPv6 one such as fd00:1::/64"))?;
+        if !(48..=96).contains(&subnet.prefix) {
+            return Err(wrong("a prefix from 48 to 96"));
+        }
+        let address = subnet.address.to_bits() & !(u128::MAX >> subnet.prefix);
+        let cut = Subnet6 { address: Ipv6Addr::from_bits(address), ..subnet };
+        if cut != subnet {
+            return Err(wrong(&cut.to_string()));
+        }
+        Ok(subnet)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn subnet(text: &str) -> Subnet {
+        text.parse().expect("a subnet")
+    }
+
+    #[test]
+    fn a_subnet_ends_where_its_prefix_says() {
+        let small = subnet("10.1.2.4/30");
+        assert_eq!(small.mask(), Ipv4Addr::new(255, 255, 255, 252));
+        let hosts: Vec<Ipv4Addr> = small.addresses().map(Ipv4Addr::from_bits).collect();
+        assert_eq!(hosts, [Ipv4Addr::new(10, 1, 2, 5), Ipv4Addr::new(10, 1, 2, 6)]);
+        for (last, inside) in [(3, false), (4, true), (7, true), (8, false)] {
+            assert_eq!(small.contains(Ipv4Addr::new(10, 1, 2, last)), inside, "{last}");
+        }
+        assert_eq!(subnet("255.0.0.0/8").addresses(), 0xff00_0001..=0xffff_fffe);
+    }
+
+    #[test]
+    fn subnets_overlap_if_one_is_in_the_other() {
+        let large = subnet("172.16.0.0/12");
+        for (other, shared) in
+            [("172.16.0.0/16", true), ("172.31.255.252/30", true), ("172.32.0.0/16", false)]
+        {
+            let other = subnet(other);
+            assert_eq!((large.overlaps(&other), other.overlaps(&large)), (shared, shared));
+        }
+    }
+
+    #[test]
+    fn what_is_no_subnet_says_what_one_is() {
+        for (text, expected) in [
+            ("172.18.0.0", "an IPv4 one such as 172.18.0.0/16"),
+            ("fd00::/64", "an IPv4 one such as 172.18.0.0/16"),
+            ("172.18.0.0/31", "a prefix from 8 to 30"),
+            ("0.0.0.0/7", "a prefix from 8 to 30"),
+            ("172.18.0.1/16", "172.18.0.0/16"),
+        ] {
+            let refused = text.parse::<Subnet>().unwrap_err().to_string();
+            assert_eq!(refused, format!("`{text}` is not a subnet: expected {expected}"));
+        }
+        assert_eq!(subnet("172.18.0.0/16").to_string(), "172.18.0.0/16");
+    }
+
+    #[test]
+    fn an_ipv6_address_tells_the_ipv4_address_beside_it() {
+        let subnet: Subnet6 = "fd00:1::/64".parse().unwrap();
+        assert_eq!(subnet.to_string(), "fd00:1::/64");
+        let (own, other) = (Ipv4Addr::new(172, 18, 0, 2), "fd00:2::ac12:2".parse().unwrap());
+        let address = subnet.of(own);
+        assert_eq!(address.to_string(), "fd00:1::ac12:2");
+        assert_eq!((subnet.whose(address), subnet.whose(other)), (Some(own), None));
+        for (text, expected) in [
+            ("172.18.0.0/16", "an IPv6 one such as fd00:1::/64"),
+            ("fd00::/40", "a prefix from 48 to 96"),
+            ("fd00::/112", "a prefix from 48 to 96"),
+            ("fd00:1::1/64", "fd00:1::/64"),
+        ] {
+            let refused = text.parse::<Subnet6>().unwrap_err().to_string();
+            assert_eq!(refused, format!("`{text}` is not a subnet: expected {expected}"));
+        }
+    }
+}

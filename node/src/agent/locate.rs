@@ -1,0 +1,73 @@
+//! Tells streams where a container VM's latest run is, also for a while after it has ended.
+
+use super::Agent;
+use crate::assignment_diff::Local;
+use crate::mailbox::Posted;
+use crate::output::Readers;
+use crate::vm::migration::Whereabouts;
+use crate::vm::{Phase, VmHandle};
+use actix::{Handler, Message};
+use berth_model::{ContainerId, Epoch};
+use std::path::PathBuf;
+
+/// Ended runs that are remembered for streams after the assignment has forgotten them.
+const REMEMBERED_MAX: usize = 4096;
+
+/// Where is this container VM?
+#[derive(Message)]
+#[rtype(result = "Option<Located>")]
+pub struct Locate(pub ContainerId);
+
+/// Its latest run on this host.
+#[derive(Clone)]
+pub struct Located {
+    pub epoch: Epoch,
+    /// Of the container VM on its datastore.
+    pub directory: PathBuf,
+    /// Gone once the run is over; of one that moved it says where to.
+    pub run: Option<VmHandle>,
+}
+
+impl Located {
+    /// Of the run's output.
+    pub fn readers(&self) -> Readers {
+        self.run.as_ref().map_or_else(Readers::of_ended_run, |run| run.readers().clone())
+    }
+}
+
+impl Handler<Posted<Locate>> for Agent {
+    type Result = Option<Located>;
+
+    fn handle(&mut self, posted: Posted<Locate>, _: &mut Self::Context) -> Self::Result {
+        let container = posted.take().0;
+        if matches!(self.local.get(&container), Some(Local::Discarding)) {
+            // What is left of it is being moved.
+            return None;
+        }
+        let (epoch, directory) = self.places.get(&container)?.clone();
+        let run = self.runs.get(&container).or_else(|| self.departed.get(&container)).cloned();
+        let is_awaited = |run: &VmHandle| {
+            run.whereabouts() == Whereabouts::Open && *run.phase().borrow() == Phase::Adopting
+        };
+        (!run.as_ref().is_some_and(is_awaited)).then_some(Located { epoch, directory, run })
+    }
+}
+
+impl Agent {
+    /// Streams may still ask for its output for a while.
+    pub(super) fn forget(&mut self, container: ContainerId) {
+        self.local.remove(&container);
+        self.ends.remove(&container);
+        if self.places.contains_key(&container) {
+            self.forgotten.push_back(container);
+        }
+        while self.forgotten.len() > REMEMBERED_MAX {
+            if let Some(oldest) = self.forgotten.pop_front()
+                && !self.local.contains_key(&oldest)
+            {
+                self.places.remove(&oldest);
+                self.departed.remove(&oldest);
+            }
+        }
+    }
+}

@@ -1,0 +1,172 @@
+//! Runs that come from other hosts and go to them, and what is told of that.
+//!
+//! Promises: a run that left is forgotten only when nothing of it is here, so that it can come back at once; streams
+//! that ask for it are told where it went.
+
+use super::look::{Wanted, settings_of};
+use super::{Agent, BEAT};
+use crate::assignment_diff::migrations::{Known, Stage, Step, diff, migration_of};
+use crate::assignment_diff::{Ending, Local};
+use crate::vm::migration::{self, Migration, Part, Side, Whereabouts};
+use crate::vm::{self, Phase, VmHandle};
+use crate::volumes::twins;
+use actix::{ActorFutureExt as _, AsyncContext as _, Context, WrapFuture as _};
+use berth_model::assignment::{VmOrder, Want};
+use berth_model::migration::MigrationNumber;
+use berth_model::{ContainerId, Fact};
+
+impl Agent {
+    /// Whether there was anything to do.
+    pub(super) fn settle_migrations(&mut self, context: &mut Context<Self>) -> bool {
+        let Some(assignment) = self.assignment.clone() else { return false };
+        let steps = diff(&self.local, &self.migrations, Some(&assignment));
+        for (container, step) in &steps {
+            if let Some(name) = step.name() {
+                self.around.metrics.step_taken(name);
+            }
+            let order = assignment.vms.get(container);
+            let ordered = order.and_then(|order| Some((order, migration_of(order)?.number)));
+            let Some((order, number)) = ordered else {
+                self.migrations.remove(container);
+                self.outcomes.remove(container);
+                continue;
+            };
+            let stage = match step {
+                Step::Receive => {
+                    if let Err(reason) = self.receive(*container, order) {
+                        let reason = format!("the target cannot have it: {reason}");
+                        self.give_up(*container, order, number, reason, context);
+                    }
+                    Stage::Open
+                }
+                Step::Settle => {
+                    let reason = "its run has ended, or is not where it was looked for".to_owned();
+                    self.give_up(*container, order, number, reason, context);
+                    Stage::Open
+                }
+                Step::Report | Step::Forget => {
+                    self.unsent.extend(self.outcomes.get(container).cloned());
+                    Stage::Settled { told: true }
+                }
+            };
+            self.migrations.insert(*container, Known { number, stage });
+        }
+        !steps.is_empty()
+    }
+
+    /// What a run is to hear of its order.
+    pub(super) fn migration(&self, order: &VmOrder) -> Option<Migration> {
+        let side = if is_received(order) { Side::Target } else { Side::Source };
+        let (Want::Send { run, order } | Want::Receive { run, order }) = &order.want else {
+            return None;
+        };
+        let twins = twins::of(&self.around.datastores.borrow(), &run.spec, &order.copies);
+        let part = Part { side, order: (**order).clone() };
+        Some(Migration { part, passages: self.around.passages.clone(), twins })
+    }
+
+    /// An outcome is being told.
+    pub(super) fn migrated(
+        &mut self,
+        container: ContainerId,
+        number: MigrationNumber,
+        fact: &Fact,
+        context: &mut Context<Self>,
+    ) {
+        // A run that is adopted tells of its last one, however long ago that was.
+        if self.migrations.get(&container).is_none_or(|known| known.number <= number) {
+            let stage = Stage::Settled { told: true };
+            self.migrations.insert(container, Known { number, stage });
+            self.outcomes.insert(container, fact.clone());
+        }
+        self.changes.send_modify(|count| *count += 1);
+        let Some(mut phase) =
+            self.runs.get(&container).filter(|run| has_left(run)).map(VmHandle::phase)
+        else {
+            return;
+        };
+        // An error means that its actor has stopped already.
+        let cleaned = async move { phase.wait_for(|phase| *phase == Phase::Ended).await.is_ok() };
+        context.spawn(cleaned.into_actor(self).map(move |_, actor, context| {
+            actor.left(container);
+            actor.settle(context);
+        }));
+    }
+
+    fn left(&mut self, container: ContainerId) {
+        let is_over = |run: &VmHandle| has_left(run) && *run.phase().borrow() == Phase::Ended;
+        if self.runs.get(&container).is_some_and(is_over) {
+            self.departed.extend(self.runs.remove_entry(&container));
+            self.forget(container);
+        }
+    }
+
+    fn receive(&mut self, container: ContainerId, order: &VmOrder) -> Result<(), String> {
+        let (Want::Receive { run, .. }, Some(migration)) = (&order.want, self.migration(order))
+        else {
+            return Err("it is not ordered".to_owned());
+        };
+        let (reached, epoch) = (self.around.datastores.borrow().clone(), order.epoch);
+        let wanted =
+            Wanted { container, epoch, datastore: order.datastore, order: (**run).clone() };
+        let settings = settings_of(&reached, &self.around.run_directory, wanted)?;
+        let bases = reached.iter().map(|(id, datastore)| (*id, datastore.base(run.spec.image)));
+        let (hypervisor, facts) = (self.around.hypervisor.clone(), self.facts.clone());
+        let (networks, metrics) = (self.around.networks.clone(), self.around.vm_metrics.clone());
+        let bases = bases.collect();
+        let handle = vm::receive(settings, migration, bases, hypervisor, networks, facts, metrics);
+        self.local.insert(container, Local::Run { epoch, ending: Ending::NotAsked });
+        self.ends.remove(&container);
+        self.limit(&container, &handle);
+        self.hold(container, epoch, handle);
+        Ok(())
+    }
+
+    fn give_up(
+        &mut self,
+        container: ContainerId,
+        order: &VmOrder,
+        number: MigrationNumber,
+        reason: String,
+        context: &mut Context<Self>,
+    ) {
+        let home = self.around.datastores.borrow().get(&order.datastore).cloned();
+        // A target that got disks may have run on them, and only its note beside them says so.
+        let is_sure_to_stay =
+            is_received(order) && migration_of(order).is_some_and(|one| one.copies.is_empty());
+        let settle = async move {
+            let settled = match home {
+                Some(home) => {
+                    let directory = home.container(container);
+                    migration::settle_without_run(directory, container, number, reason).await
+                }
+                // Only this host could decide otherwise.
+                None if is_sure_to_stay => Ok(Fact::VmStayed { container, number, reason }),
+                None => Err(std::io::Error::other("its datastore is not reached")),
+            };
+            if let Err(error) = &settled {
+                let container = container.short();
+                tracing::warn!(container, %number, %error, "cannot settle a migration yet");
+                tokio::time::sleep(BEAT).await;
+            }
+            settled
+        };
+        context.spawn(settle.into_actor(self).map(move |settled, actor, context| match settled {
+            Ok(fact) => actor.observed(fact, context),
+            Err(_) => {
+                if actor.migrations.get(&container) == Some(&Known { number, stage: Stage::Open }) {
+                    actor.migrations.remove(&container);
+                }
+                actor.settle(context);
+            }
+        }));
+    }
+}
+
+fn is_received(order: &VmOrder) -> bool {
+    matches!(order.want, Want::Receive { .. })
+}
+
+fn has_left(run: &VmHandle) -> bool {
+    matches!(run.whereabouts(), Whereabouts::At(_))
+}

@@ -1,0 +1,93 @@
+//! What to do about the migrations that an assignment orders, before anything else is done.
+//!
+//! Promises: each is received at most once; each gets an outcome, also where nothing of its run is here; that is told
+//! once in each session. Pure. Does not: send. A run that is here hears of its order and sees to it, or ends.
+
+use super::Local;
+use berth_model::assignment::{Assignment, VmOrder, Want};
+use berth_model::migration::{MigrationNumber, MigrationOrder};
+use berth_model::{ContainerId, Epoch};
+use std::collections::BTreeMap;
+
+/// What the agent knows of a container VM's latest migration.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Known {
+    pub number: MigrationNumber,
+    pub stage: Stage,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Stage {
+    /// Its outcome is on its way.
+    Open,
+    /// `told`: to this session, or it waits to be.
+    Settled { told: bool },
+}
+
+/// For the migration that the assignment has of a container VM.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Step {
+    /// Wait for its run.
+    Receive,
+    /// Give it up unless it is decided, and tell which: no run here will.
+    Settle,
+    Report,
+    /// There is none any more.
+    Forget,
+}
+
+impl Step {
+    /// As [`super::Step::name`].
+    pub const fn name(self) -> Option<&'static str> {
+        match self {
+            Step::Receive => Some("receive"),
+            Step::Settle => Some("settle_migration"),
+            Step::Report => Some("report_migration"),
+            Step::Forget => None,
+        }
+    }
+}
+
+/// As [`super::diff`].
+pub fn diff(
+    local: &BTreeMap<ContainerId, Local>,
+    known: &BTreeMap<ContainerId, Known>,
+    assignment: Option<&Assignment>,
+) -> Vec<(ContainerId, Step)> {
+    let Some(assignment) = assignment else {
+        return Vec::new();
+    };
+    let ordered = assignment.vms.iter().filter_map(|(container, order)| {
+        let number = migration_of(order)?.number;
+        let known = known.get(container).filter(|known| known.number == number);
+        Some((*container, follow(local.get(container), known, order)?))
+    });
+    let is_over =
+        |container: &&ContainerId| assignment.vms.get(container).and_then(migration_of).is_none();
+    let over = known.keys().filter(is_over).map(|container| (*container, Step::Forget));
+    ordered.chain(over).collect()
+}
+
+pub fn migration_of(order: &VmOrder) -> Option<&MigrationOrder> {
+    match &order.want {
+        Want::Send { order, .. } | Want::Receive { order, .. } => Some(order),
+        Want::Run(_) | Want::Pause(_) | Want::Stop { .. } | Want::Discard => None,
+    }
+}
+
+fn follow(local: Option<&Local>, known: Option<&Known>, order: &VmOrder) -> Option<Step> {
+    if let Some(known) = known {
+        return (known.stage == Stage::Settled { told: false }).then_some(Step::Report);
+    }
+    let is_past = |epoch: &Epoch| *epoch < order.epoch;
+    let is_free = match local {
+        // It tells itself, or is gone in a moment.
+        Some(Local::Run { epoch, .. }) if *epoch <= order.epoch => return None,
+        Some(Local::Discarding) => return None,
+        Some(Local::Run { .. }) => false,
+        Some(Local::Ended { epoch, .. }) => is_past(epoch),
+        Some(Local::Discarded { .. }) | None => true,
+    };
+    let receives = is_free && matches!(order.want, Want::Receive { .. });
+    Some(if receives { Step::Receive } else { Step::Settle })
+}

@@ -1,0 +1,121 @@
+//! Addresses of this host, as its kernel lists them.
+
+use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::os::fd::AsFd as _;
+use std::path::Path;
+
+/// So many are told, the least first.
+const ADDRESSES_MAX: usize = 256;
+
+/// All that others could reach: neither loopback's nor link-local ones. `publishing` is the file of
+/// another network namespace whose addresses are the host's as well. What the kernel does not say
+/// is missing.
+pub fn known(publishing: Option<&Path>) -> BTreeSet<IpAddr> {
+    let mut all = here();
+    all.extend(publishing.and_then(within).unwrap_or_default());
+    all.into_iter().take(ADDRESSES_MAX).collect()
+}
+
+/// Of the calling thread's network namespace.
+fn here() -> BTreeSet<IpAddr> {
+    let read = |name: &str| fs::read_to_string(format!("/proc/thread-self/net/{name}"));
+    let [ipv4, ipv6] = ["fib_trie", "if_inet6"].map(|name| read(name).unwrap_or_default());
+    local4(&ipv4).map(IpAddr::V4).chain(local6(&ipv6).map(IpAddr::V6)).collect()
+}
+
+fn within(namespace: &Path) -> Option<BTreeSet<IpAddr>> {
+    let namespace = File::open(namespace).ok()?;
+    let look = || {
+        move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network)).ok()?;
+        Some(here())
+    };
+    // A thread that went there is of no use here: this one ends.
+    std::thread::scope(|scope| scope.spawn(look).join().ok().flatten())
+}
+
+/// Of routes: under an address stands what it is.
+fn local4(text: &str) -> impl Iterator<Item = Ipv4Addr> {
+    let mut named = None;
+    let mut found = BTreeSet::new();
+    for line in text.lines().map(str::trim) {
+        if let Some(address) = line.strip_prefix("|-- ") {
+            named = address.parse::<Ipv4Addr>().ok();
+        } else if line == "/32 host LOCAL" {
+            found.extend(named);
+        }
+    }
+    found.into_iter().filter(|address| !address.is_loopback() && !address.is_link_local())
+}
+
+/// One a line, its 32 digits first.
+fn local6(text: &str) -> impl Iterator<Item = Ipv6Addr> {
+    let digits = text.lines().filter_map(|line| line.split_whitespace().next());
+    let read = digits.filter_map(|digits| u128::from_str_radix(digits, 16).ok());
+    let found: BTreeSet<Ipv6Addr> = read.map(Ipv6Addr::from_bits).collect();
+    found.into_iter().filter(|address| !address.is_loopback() && !address.is_unicast_link_local())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::stage::is_alone;
+    use std::io::Read as _;
+    use std::process::{Command, Stdio};
+
+    #[test]
+    fn addresses_where_ports_are_served_are_the_hosts_too() {
+        if !is_alone(module_path!(), "addresses_where_ports_are_served_are_the_hosts_too") {
+            return;
+        }
+        let give = |last: u8| format!("ip link set lo up; ip address add 192.0.2.{last}/32 dev lo");
+        let given = Command::new("sh").args(["-ec", &give(7)]).status().unwrap();
+        assert!(given.success());
+        // A namespace is there for as long as a process is in it.
+        let stay = format!("{}; echo; read -r _", give(8));
+        let mut there = Command::new("unshare")
+            .args(["--net", "sh", "-ec", &stay])
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .unwrap();
+        there.stdout.as_mut().unwrap().read_exact(&mut [0_u8]).unwrap();
+        let namespace = format!("/proc/{}/ns/net", there.id());
+        let address = |last: u8| IpAddr::from([192, 0, 2, last]);
+        assert_eq!(known(None), [address(7)].into());
+        assert_eq!(known(Some(Path::new(&namespace))), [7, 8].map(address).into());
+        assert_eq!(known(Some(Path::new("/none"))), [address(7)].into());
+        there.wait().unwrap();
+    }
+
+    #[test]
+    fn addresses_are_read_from_what_the_kernel_says() {
+        let routes = "Main:
+  +-- 0.0.0.0/0 3 0 5
+     |-- 0.0.0.0
+        /0 universe UNICAST
+     |-- 192.0.2.0
+        /24 link UNICAST
+Local:
+     +-- 127.0.0.0/8 2 0 2
+        |-- 127.0.0.1
+           /32 host LOCAL
+     |-- 169.254.3.4
+        /32 host LOCAL
+     |-- 192.0.2.7
+        /32 host LOCAL
+     |-- 192.0.2.255
+        /32 link BROADCAST
+";
+        let found: Vec<Ipv4Addr> = local4(routes).collect();
+        assert_eq!(found, [Ipv4Addr::new(192, 0, 2, 7)]);
+        let text = "00000000000000000000000000000001 01 80 10 80       lo
+fe800000000000000042acfffe110002 02 40 20 80     eth0
+20010db8000000000000000000000007 02 40 00 80     eth0
+";
+        let found: Vec<String> = local6(text).map(|address| address.to_string()).collect();
+        assert_eq!(found, ["2001:db8::7"]);
+    }
+}

@@ -1,0 +1,94 @@
+//! A scripted guest that is halted, written down, and goes on in another machine.
+
+use super::{Beside, Guest};
+use berth_model::HealthReport;
+use berth_model::guest::{ExitStatus, PROTOCOL_MAX, PROTOCOL_MIN, Standing};
+use berth_wire::channel::Endpoint;
+use berth_wire::codec;
+use serde::{Deserialize, Serialize};
+use std::collections::VecDeque;
+use std::time::Duration;
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+
+/// What its hypervisor does to it.
+#[derive(Debug)]
+pub enum Control {
+    Halt(oneshot::Sender<Saved>),
+    Load(Box<Saved>),
+    GoOn,
+}
+
+/// Where it is in its script; the fields are those of [`Guest`].
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Saved {
+    at: usize,
+    standing: Standing,
+    records: u64,
+    log_bytes: u64,
+    stdin: VecDeque<Vec<u8>>,
+    stdin_received: u64,
+    stdin_ended: bool,
+    stubborn: bool,
+    immortal: bool,
+    settles: Duration,
+    settling: Option<ExitStatus>,
+    health: Option<HealthReport>,
+    beside: Beside,
+    endpoint: Option<Vec<u8>>,
+    hosts_met: u64,
+    /// Encoded.
+    waiting: Vec<u8>,
+}
+
+impl Guest {
+    pub(super) fn follow(&mut self, control: Control) {
+        match control {
+            Control::Halt(answer) => self.still = answer.send(self.save()).is_ok(),
+            Control::Load(saved) => self.load(*saved),
+            Control::GoOn => self.still = false,
+        }
+    }
+
+    fn save(&self) -> Saved {
+        Saved {
+            at: self.at,
+            standing: self.standing.clone(),
+            records: self.records,
+            log_bytes: self.log_bytes,
+            stdin: self.stdin.clone(),
+            stdin_received: self.stdin_received,
+            stdin_ended: self.stdin_ended,
+            stubborn: self.stubborn,
+            immortal: self.immortal,
+            settles: self.settles,
+            settling: self.settling.map(|(_, status)| status),
+            health: self.health.clone(),
+            beside: self.beside.clone(),
+            endpoint: self.endpoint.save(),
+            hosts_met: self.hosts_met,
+            waiting: codec::encode(&self.waiting),
+        }
+    }
+
+    fn load(&mut self, saved: Saved) {
+        self.at = saved.at;
+        self.standing = saved.standing;
+        self.records = saved.records;
+        self.log_bytes = saved.log_bytes;
+        self.stdin = saved.stdin;
+        self.stdin_received = saved.stdin_received;
+        self.stdin_ended = saved.stdin_ended;
+        self.stubborn = saved.stubborn;
+        self.immortal = saved.immortal;
+        self.settles = saved.settles;
+        self.settling = saved.settling.map(|status| (Instant::now() + saved.settles, status));
+        self.health = saved.health;
+        self.beside = saved.beside;
+        let restore = |saved: Vec<u8>| Endpoint::guest(PROTOCOL_MIN..=PROTOCOL_MAX).restore(&saved);
+        if let Some(endpoint) = saved.endpoint.and_then(restore) {
+            (self.endpoint, self.hosts_met) = (endpoint, saved.hosts_met);
+        }
+        self.waiting = codec::decode(&saved.waiting, saved.waiting.len()).unwrap_or_default();
+    }
+}

@@ -1,0 +1,79 @@
+//! Reads the map of a file with holes, from wherever its form of tar keeps it.
+
+use super::{BLOCK, MAP_MAX, TarError, TarStream, number, read_some};
+use crate::images::sparse::{Records, Sparse, pairs};
+use std::io::Read;
+use tar::Header;
+
+impl<R: Read> TarStream<R> {
+    /// The map of an old GNU header: four parts in it, the rest in blocks behind it.
+    pub(super) fn old_map(&mut self, header: &Header) -> Result<(), TarError> {
+        let bytes = header.as_bytes();
+        let wrong = || self.field("map of holes");
+        let read = |block: &[u8]| -> Option<Vec<u64>> { block.chunks(12).map(number).collect() };
+        let mut numbers = read(&bytes[386..482]).ok_or_else(wrong)?;
+        let size = number(&bytes[483..495]).ok_or_else(wrong)?;
+        let mut more = bytes[482] != 0;
+        while more {
+            let mut block = [0; BLOCK as usize];
+            let mut filled = 0;
+            while filled < block.len() {
+                match read_some(&mut self.source, &mut block[filled..])? {
+                    0 => return Err(TarError::Truncated(self.position)),
+                    count => filled += count,
+                }
+            }
+            self.position += BLOCK;
+            numbers.extend(read(&block[..504]).ok_or_else(|| self.field("map of holes"))?);
+            if numbers.len() > MAP_MAX {
+                return Err(self.field("map of holes"));
+            }
+            more = block[504] != 0;
+        }
+        self.set_holes(pairs(&numbers), Some(size))
+    }
+
+    /// The map in PAX records, or at the front of the data: a count, then offsets and lengths, each on
+    /// a line of its own.
+    pub(super) fn pax_map(&mut self, records: &Records) -> Result<(), TarError> {
+        if !records.in_data {
+            return self.set_holes(records.parts(), records.size);
+        }
+        let mut numbers: Vec<u64> = Vec::new();
+        let mut digits = Vec::new();
+        loop {
+            let mut block = [0; BLOCK as usize];
+            self.read_exact(&mut block).map_err(|_| TarError::Truncated(self.position))?;
+            for byte in block {
+                if byte != b'\n' {
+                    digits.push(byte);
+                    continue;
+                }
+                let text = std::str::from_utf8(&digits).ok();
+                let number = text.and_then(|text| text.parse().ok());
+                numbers.push(number.ok_or_else(|| self.field("map of holes"))?);
+                digits.clear();
+                let wanted = numbers[0].saturating_mul(2).saturating_add(1);
+                if numbers.len() as u64 == wanted {
+                    return self.set_holes(pairs(&numbers[1..]), records.size);
+                }
+            }
+            if digits.len() > 20 || numbers.len() > MAP_MAX {
+                return Err(self.field("map of holes"));
+            }
+        }
+    }
+
+    fn set_holes(
+        &mut self,
+        parts: Option<Vec<(u64, u64)>>,
+        size: Option<u64>,
+    ) -> Result<(), TarError> {
+        let sparse = parts.zip(size).and_then(|(parts, size)| {
+            // Some writers end the map with an empty part at the end of the file.
+            Sparse::new(parts.into_iter().filter(|part| part.1 > 0).collect(), size, self.data_left)
+        });
+        self.sparse = Some(sparse.ok_or_else(|| self.field("map of holes"))?);
+        Ok(())
+    }
+}

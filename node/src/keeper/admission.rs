@@ -1,0 +1,94 @@
+//! The node's look for fences, between saving a run's settings and launching its machine.
+//!
+//! The node locks the run's directory and then looks for fences; the keeper leaves a copy of each fence and then
+//! looks for locks and processes. So a fenced run is either refused here, or waited for there.
+//!
+//! Promises: only datastores that the run needs anyway are touched; a lock ends with its node. Blocks.
+
+use super::decide::RunId;
+use super::fences;
+use crate::hypervisor::LaunchError;
+use crate::vm::VmSettings;
+use berth_model::HostId;
+use rustix::fs::{FlockOperation, flock};
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+
+/// In the host's run directory: whose it is.
+const HOST_FILE: &str = "host";
+
+/// No fence named the run. To be held until its machine is launched, or will not be.
+#[derive(Debug)]
+#[must_use]
+pub struct Admission {
+    _lock: File,
+}
+
+/// Before anything is started there.
+pub fn name_host(run_directory: &Path, host: HostId) -> io::Result<()> {
+    fs::write(run_directory.join(HOST_FILE), host.to_string())
+}
+
+/// Refuses a run that a fence names, and one of which that is not known.
+pub async fn admit(settings: &VmSettings) -> Result<Admission, LaunchError> {
+    let owned = settings.clone();
+    let looked = tokio::task::spawn_blocking(move || look(&owned)).await;
+    let looked = looked.unwrap_or_else(|error| Err(io::Error::other(error)));
+    looked.map_err(LaunchError::io("look for fences of", &settings.run_directory))?
+}
+
+/// Whether somebody holds an [`Admission`].
+pub(super) fn is_admitted(run_directory: &Path) -> io::Result<bool> {
+    match flock(File::open(run_directory)?, FlockOperation::NonBlockingLockShared) {
+        Ok(()) => Ok(false),
+        Err(rustix::io::Errno::WOULDBLOCK) => Ok(true),
+        Err(error) => Err(error.into()),
+    }
+}
+
+fn look(settings: &VmSettings) -> io::Result<Result<Admission, LaunchError>> {
+    let lock = File::open(&settings.run_directory)?;
+    flock(&lock, FlockOperation::LockExclusive)?;
+    let id = RunId { container: settings.container, epoch: settings.epoch };
+    for directory in directories(settings)? {
+        let fences = found(fences::list(&directory))?.unwrap_or_default();
+        let fence = fences.iter().find(|fence| fence.runs.iter().any(|run| RunId::of(run) == id));
+        if let Some(fence) = fence {
+            let (container, epoch, fence) = (id.container, id.epoch, fence.number);
+            tracing::warn!(%container, %epoch, %fence, "a fenced run is not started");
+            let last_words = format!("this run is fenced on this host, by fence {fence}");
+            return Ok(Err(LaunchError::NotStarted { last_words }));
+        }
+    }
+    Ok(Ok(Admission { _lock: lock }))
+}
+
+/// The keeper's copies, and the datastores of its disks, where a keeper may not have looked yet.
+fn directories(settings: &VmSettings) -> io::Result<BTreeSet<PathBuf>> {
+    let mut directories = BTreeSet::new();
+    // `<run>/<id>/<epoch>`. A visit runs nothing.
+    let run = settings.run_directory.ancestors().nth(2).filter(|_| settings.visits.is_none());
+    let Some(run) = run else { return Ok(directories) };
+    for entry in found(fs::read_dir(fences::copies(run)))?.into_iter().flatten() {
+        directories.insert(entry?.path());
+    }
+    if let Some(host) = found(fs::read_to_string(run.join(HOST_FILE)))? {
+        let host: HostId = host.parse().map_err(io::Error::other)?;
+        // `<datastore>/containers/<id>` and `<datastore>/volumes/<folder>/<id>`.
+        let volumes = settings.volumes.iter().filter_map(|disk| disk.directory.ancestors().nth(3));
+        let datastores = volumes.chain(settings.directory.ancestors().nth(2));
+        directories.extend(datastores.map(|datastore| fences::directory(datastore, host)));
+    }
+    Ok(directories)
+}
+
+/// `None` for what is not there.
+pub(super) fn found<T>(outcome: io::Result<T>) -> io::Result<Option<T>> {
+    match outcome {
+        Ok(found) => Ok(Some(found)),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(error),
+    }
+}

@@ -1,0 +1,65 @@
+//! How leases and node stand, in the words that people and the node are told.
+
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum LeaseState {
+    /// Never renewed yet, and not for long.
+    Starting,
+    Kept,
+    /// Renewals are late; the lease still stands.
+    Slow,
+    /// It has ended, or is about to.
+    Gone,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum NodeState {
+    Alive,
+    Silent,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Judgement {
+    pub leases: BTreeMap<String, LeaseState>,
+    pub node: Option<NodeState>,
+}
+
+/// Something that people should hear of.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Turn {
+    Lease { datastore: String, state: LeaseState },
+    Node(NodeState),
+}
+
+/// What `after` says that `before` did not.
+pub fn turns(before: &Judgement, after: &Judgement) -> Vec<Turn> {
+    let leases = after
+        .leases
+        .iter()
+        .filter(|(name, state)| before.leases.get(*name) != Some(state))
+        .map(|(name, state)| Turn::Lease { datastore: name.clone(), state: *state });
+    let node = after.node.filter(|state| before.node != Some(*state)).map(Turn::Node);
+    leases.chain(node).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn people_hear_of_a_turn_once() {
+        let judge = |lease, node| Judgement {
+            leases: BTreeMap::from([("local".to_owned(), lease)]),
+            node: Some(node),
+        };
+        let kept = judge(LeaseState::Kept, NodeState::Alive);
+        let slow = judge(LeaseState::Slow, NodeState::Alive);
+        let alone = judge(LeaseState::Slow, NodeState::Silent);
+        let turn = Turn::Lease { datastore: "local".into(), state: LeaseState::Slow };
+        assert_eq!(turns(&kept, &slow), [turn]);
+        assert_eq!(turns(&slow, &slow), []);
+        assert_eq!(turns(&slow, &alone), [Turn::Node(NodeState::Silent)]);
+    }
+}

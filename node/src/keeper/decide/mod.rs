@@ -1,0 +1,313 @@
+//! What the keeper makes of what it knows: when to renew, and which runs to freeze, thaw and kill.
+//!
+//! ```text
+//!             a lease of its disks is about to end
+//!  executing ─────────────────────────────────────► frozen       only what is exactly-one
+//!      │     ◄─────────────────────────────────────   │
+//!      │         each is renewed, and looked at       │ fenced
+//!      │ fenced: grace over, or a lease about to end  ▼
+//!      └──────────────────────────────────────────► killed ─ gone ─► the fence is obeyed
+//! ```
+//!
+//! Whoever drives it tells it what happened ([`Keeper::hear`], [`Keeper::renewed`]), and several times a
+//! second asks for [`Keeper::renewals`] and then [`Keeper::decide`].
+//!
+//! Promises: an exactly-one run does not execute once a witness may say that a lease of one of its disks has
+//! ended with a fence that names it (`a_fenced_run_never_executes_once_its_lease_is_said_to_have_ended`). No
+//! answer waits for IO: a write that hangs is seen by its absence. A new keeper vouches for nothing. Pure.
+
+mod judgement;
+mod obedience;
+mod tenure;
+
+pub use judgement::{Judgement, LeaseState, NodeState, Turn, turns};
+
+use berth_model::availability::witness::{Fence, FencedRun, Standing};
+use berth_model::availability::{FenceNumber, Promise};
+use berth_model::{ContainerId, Epoch};
+use obedience::Obedience;
+use std::collections::BTreeMap;
+use tenure::Tenure;
+
+/// Milliseconds on a clock of one host that goes on while it sleeps.
+pub type Millis = u64;
+
+/// A killed process that is still there after so long is stuck.
+const KILL_PATIENCE: Millis = 30_000;
+/// For so long a keeper that leaves waits for a lease that would thaw a run, and for a killed one to go.
+const LEAVE_PATIENCE: Millis = 2_000;
+/// For so long after a lease that had lapsed is back, a fenced at-least-one is left to the node. It may have
+/// overlapped with its successor, and only an end by the node's hand tells the cell until when.
+const NODE_PATIENCE: Millis = 1_500;
+/// An older survey may miss runs.
+const SURVEY_AGE_MAX: Millis = 2_000;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Policy {
+    /// How long leases last, until the node says otherwise.
+    pub lease_ms: Millis,
+    pub slow_after_ms: Millis,
+    pub node_silent_after_ms: Millis,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct RunId {
+    pub container: ContainerId,
+    pub epoch: Epoch,
+}
+
+/// All runs of the host.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Survey {
+    /// Nothing in it was found out before.
+    pub began: Millis,
+    pub runs: Vec<Run>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Run {
+    pub id: RunId,
+    pub promise: Promise,
+    /// Where its disks lie, by position among the keeper's datastores.
+    pub datastores: Vec<usize>,
+    pub activity: Activity,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Activity {
+    /// It has no process, and gets none without a look for fences.
+    Absent,
+    /// It has no process, and may get one at any moment.
+    Launching,
+    Executing,
+    /// No thread of it does anything.
+    Frozen,
+}
+
+/// To be written on one datastore; then its fences are to be read, and [`Keeper::renewed`] told.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Renewal {
+    pub datastore: usize,
+    /// `None` withdraws the lease, so that nobody can see it end.
+    pub lease_ms: Option<Millis>,
+    pub standing: Standing,
+    /// Newest first.
+    pub obeyed: Vec<FenceNumber>,
+    /// Fences that are of no more use, and to be deleted there.
+    pub spent: Vec<FenceNumber>,
+}
+
+/// Each may be done twice.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Step {
+    Freeze,
+    Thaw,
+    Kill,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Decision {
+    pub steps: Vec<(RunId, Step)>,
+    /// What the node is to stop, with what is left of its grace.
+    pub stops: Vec<FencedRun>,
+    /// Fences that are obeyed from now on.
+    pub obeyed: Vec<FenceNumber>,
+    /// A watchdog is to reset the host by then, unless a later decision says otherwise. If that is past, it is
+    /// not fed.
+    pub reset_at: Millis,
+    /// The keeper leaves, and may end after these steps.
+    pub over: bool,
+}
+
+#[derive(Clone, Debug)]
+pub struct Keeper {
+    policy: Policy,
+    began: Millis,
+    tenures: Vec<Tenure>,
+    obedience: Obedience,
+    /// What the node said last, and when; the keeper's start if never.
+    node: (Standing, Millis),
+    /// `None` before the first survey.
+    holds: Option<BTreeMap<RunId, Hold>>,
+    leaves_since: Option<Millis>,
+    /// When a fence was last found beside a lease that had lapsed.
+    returned: Option<Millis>,
+}
+
+/// What was done to a run whose process is still there.
+#[derive(Clone, Copy, Debug)]
+enum Hold {
+    Frozen { since: Millis },
+    Killed { since: Millis, was_frozen: bool },
+}
+
+impl Keeper {
+    pub fn new(policy: Policy, datastores: usize, now: Millis) -> Keeper {
+        Keeper {
+            policy,
+            began: now,
+            tenures: vec![Tenure::default(); datastores],
+            obedience: Obedience::default(),
+            node: (Standing::Connected, now),
+            holds: None,
+            leaves_since: None,
+            returned: None,
+        }
+    }
+
+    /// The node lives.
+    pub fn hear(&mut self, standing: Standing, lease_ms: Option<Millis>, now: Millis) {
+        self.node = (standing, now);
+        self.policy.lease_ms = lease_ms.unwrap_or(self.policy.lease_ms);
+    }
+
+    /// Those that begin now; none on a datastore whose last one has not come to its end.
+    pub fn renewals(&mut self, now: Millis) -> Vec<Renewal> {
+        let standing = match self.node(now) {
+            NodeState::Alive => self.node.0,
+            NodeState::Silent => Standing::AgentDown,
+        };
+        let (obeyed, spent) = (self.obedience.obeyed(), self.obedience.spent());
+        let mut renewals = Vec::new();
+        for (datastore, tenure) in self.tenures.iter_mut().enumerate() {
+            let withdraws = self.leaves_since.is_some() && tenure.is_needed;
+            let lease_ms = (!withdraws).then_some(self.policy.lease_ms);
+            let (obeyed, spent) = (obeyed.clone(), spent.clone());
+            let renewal = Renewal { datastore, lease_ms, standing, obeyed, spent };
+            if tenure.begin(&renewal, now) {
+                renewals.push(renewal);
+            }
+        }
+        renewals
+    }
+
+    /// A renewal has come to its end. `fences` are all that were there after the lease was written; `None` if
+    /// either failed.
+    pub fn renewed(&mut self, datastore: usize, fences: Option<&[Fence]>, now: Millis) {
+        let Some(tenure) = self.tenures.get_mut(datastore) else { return };
+        // A witness may have seen the lease end, whether or not anybody was here to freeze.
+        let lapsed = !tenure.vouches(now);
+        tenure.end(fences);
+        for fence in fences.unwrap_or_default() {
+            self.obedience.learn(fence, lapsed, now);
+            self.returned = lapsed.then_some(now).or(self.returned);
+        }
+        let tenures = &self.tenures;
+        self.obedience.retain(|number| tenures.iter().any(|tenure| tenure.has(number)));
+    }
+
+    /// The keeper is to end. Leases that exactly-one runs depend on are withdrawn, so that these can go on
+    /// without it; a run whose lease can be neither kept nor withdrawn is killed, for nobody would thaw it.
+    pub fn leave(&mut self, now: Millis) {
+        self.leaves_since.get_or_insert(now);
+    }
+
+    /// `survey` is the newest; it may be the same as before.
+    pub fn decide(&mut self, survey: &Survey, now: Millis) -> Decision {
+        let mut decision = Decision {
+            obeyed: self.obedience.confirm(survey, now),
+            reset_at: now.saturating_add(self.policy.lease_ms),
+            over: self.leaves_since.is_some(),
+            ..Decision::default()
+        };
+        if now.saturating_sub(survey.began) > SURVEY_AGE_MAX {
+            let held = self.tenures.iter().filter(|tenure| tenure.was_renewed());
+            decision.reset_at = held.map(Tenure::ends).fold(decision.reset_at, Millis::min);
+        }
+        // An earlier keeper may have frozen any of them.
+        let before = self.holds.take().unwrap_or_else(|| {
+            let inherited = survey.runs.iter().filter(|run| run.promise == Promise::ExactlyOne);
+            inherited.map(|run| (run.id, Hold::Frozen { since: now })).collect()
+        });
+        let mut holds = BTreeMap::new();
+        for run in &survey.runs {
+            let hold = self.attend(run, before.get(&run.id).copied(), survey, now, &mut decision);
+            holds.extend(hold.map(|hold| (run.id, hold)));
+        }
+        self.holds = Some(holds);
+        for (datastore, tenure) in self.tenures.iter_mut().enumerate() {
+            tenure.is_needed = survey.runs.iter().any(|run| {
+                run.promise == Promise::ExactlyOne
+                    && run.activity != Activity::Absent
+                    && run.datastores.contains(&datastore)
+            });
+        }
+        decision
+    }
+
+    /// By position.
+    pub fn leases(&self, now: Millis) -> impl Iterator<Item = LeaseState> {
+        self.tenures.iter().map(move |tenure| tenure.state(&self.policy, self.began, now))
+    }
+
+    pub fn node(&self, now: Millis) -> NodeState {
+        let silent = now.saturating_sub(self.node.1) >= self.policy.node_silent_after_ms;
+        if silent { NodeState::Silent } else { NodeState::Alive }
+    }
+
+    /// Adds to `decision` what one run needs; answers how it is held from now on.
+    fn attend(
+        &self,
+        run: &Run,
+        hold: Option<Hold>,
+        survey: &Survey,
+        now: Millis,
+        decision: &mut Decision,
+    ) -> Option<Hold> {
+        let tenures = || run.datastores.iter().filter_map(|position| self.tenures.get(*position));
+        let vouched = tenures().all(|tenure| tenure.vouches(now));
+        let is_single = run.promise == Promise::ExactlyOne;
+        let ends = tenures().filter(|_| is_single).map(Tenure::ends).min().unwrap_or(Millis::MAX);
+        let hurried = !vouched || hold.is_some() || self.leaves_since.is_some();
+        let kill_at = self.obedience.kill_at(run.id).map(|at| if hurried { now } else { at });
+        if let Some(at) = kill_at {
+            let seconds = at.saturating_sub(now).div_ceil(1000);
+            let grace_seconds = u32::try_from(seconds).unwrap_or(u32::MAX);
+            let RunId { container, epoch } = run.id;
+            decision.stops.push(FencedRun { container, epoch, grace_seconds });
+        }
+        let is_frozen = match (run.activity, hold) {
+            (Activity::Absent | Activity::Launching, _) => return None,
+            (Activity::Frozen, Some(Hold::Frozen { since })) => survey.began > since,
+            (Activity::Executing | Activity::Frozen, _) => false,
+        };
+        let is_late = self.leaves_since.is_some_and(|since| now >= since + LEAVE_PATIENCE);
+        let is_nodes = !is_single
+            && self.leaves_since.is_none()
+            && self.returned.is_some_and(|since| now < since + NODE_PATIENCE);
+        let is_due = kill_at.is_some_and(|at| at <= now) && !is_nodes;
+        let (step, hold) = match hold {
+            Some(Hold::Killed { .. }) => (Some(Step::Kill), hold),
+            _ if is_due || (is_single && !vouched && is_late) => {
+                (Some(Step::Kill), Some(Hold::Killed { since: now, was_frozen: is_frozen }))
+            }
+            Some(Hold::Frozen { .. }) if vouched => (Some(Step::Thaw), None),
+            Some(Hold::Frozen { .. }) => ((!is_frozen).then_some(Step::Freeze), hold),
+            None if is_single && !vouched => {
+                (Some(Step::Freeze), Some(Hold::Frozen { since: now }))
+            }
+            None => (None, None),
+        };
+        decision.steps.extend(step.map(|step| (run.id, step)));
+        let (reset_at, is_settled) = match hold {
+            Some(Hold::Killed { since, was_frozen }) => {
+                let ends = if was_frozen { Millis::MAX } else { ends };
+                (ends.min(since + KILL_PATIENCE), now >= since + LEAVE_PATIENCE)
+            }
+            Some(Hold::Frozen { .. }) => (if is_frozen { Millis::MAX } else { ends }, false),
+            None => (ends, ends == Millis::MAX),
+        };
+        decision.reset_at = decision.reset_at.min(reset_at);
+        decision.over &= is_settled;
+        hold
+    }
+}
+
+impl RunId {
+    pub fn of(run: &FencedRun) -> RunId {
+        RunId { container: run.container, epoch: run.epoch }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,95 @@
+//! The fences that a keeper has seen, from the first look until they are of no more use.
+//!
+//! Promises: a fence is obeyed only by a survey that began after it was known, so a run that slipped past the
+//! node's own look for fences is in that survey. One that was seen is not forgotten before it is obeyed.
+
+use super::{Activity, Millis, RunId, Survey};
+use berth_model::availability::FenceNumber;
+use berth_model::availability::witness::Fence;
+use std::collections::BTreeMap;
+
+/// For so long an obeyed fence stays, for witnesses to hear of that and for orders that are still on their way.
+const KEPT: Millis = 600_000;
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct Obedience {
+    fences: BTreeMap<FenceNumber, Known>,
+}
+
+#[derive(Clone, Debug)]
+struct Known {
+    since: Millis,
+    /// When the grace of each is over.
+    runs: BTreeMap<RunId, Millis>,
+    stage: Stage,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Stage {
+    Open,
+    Obeyed { since: Millis },
+    Spent,
+}
+
+impl Obedience {
+    /// There is no grace where the lease had `lapsed`.
+    pub fn learn(&mut self, fence: &Fence, lapsed: bool, now: Millis) {
+        let new = || Known { since: now, runs: BTreeMap::new(), stage: Stage::Open };
+        let known = self.fences.entry(fence.number).or_insert_with(new);
+        for run in &fence.runs {
+            let grace = if lapsed { 0 } else { Millis::from(run.grace_seconds) * 1000 };
+            let (id, over) = (RunId::of(run), now.saturating_add(grace));
+            if !known.runs.contains_key(&id) {
+                (known.since, known.stage) = (now, Stage::Open);
+            }
+            known.runs.entry(id).and_modify(|at| *at = over.min(*at)).or_insert(over);
+        }
+    }
+
+    /// Forgets those that are obeyed and on no datastore.
+    pub fn retain(&mut self, is_there: impl Fn(FenceNumber) -> bool) {
+        self.fences.retain(|number, known| known.stage == Stage::Open || is_there(*number));
+    }
+
+    /// Answers which are obeyed from now on.
+    pub fn confirm(&mut self, survey: &Survey, now: Millis) -> Vec<FenceNumber> {
+        let mut obeyed = Vec::new();
+        for (number, known) in &mut self.fences {
+            let mut named = survey.runs.iter().filter(|run| known.runs.contains_key(&run.id));
+            match known.stage {
+                Stage::Open => {
+                    let are_gone = named.all(|run| run.activity == Activity::Absent);
+                    if are_gone && survey.began > known.since {
+                        known.stage = Stage::Obeyed { since: now };
+                        obeyed.push(*number);
+                    }
+                }
+                // While a run has its directory, a node may still want to launch it.
+                Stage::Obeyed { since } if now >= since + KEPT && named.next().is_none() => {
+                    known.stage = Stage::Spent;
+                }
+                Stage::Obeyed { .. } | Stage::Spent => {}
+            }
+        }
+        obeyed
+    }
+
+    /// `None` if no fence names it.
+    pub fn kill_at(&self, run: RunId) -> Option<Millis> {
+        self.fences.values().filter_map(|known| known.runs.get(&run).copied()).min()
+    }
+
+    /// Newest first.
+    pub fn obeyed(&self) -> Vec<FenceNumber> {
+        self.numbers(|stage| stage != Stage::Open)
+    }
+
+    pub fn spent(&self) -> Vec<FenceNumber> {
+        self.numbers(|stage| stage == Stage::Spent)
+    }
+
+    fn numbers(&self, wanted: impl Fn(Stage) -> bool) -> Vec<FenceNumber> {
+        let fences = self.fences.iter().rev().filter(|(_, known)| wanted(known.stage));
+        fences.map(|(number, _)| *number).collect()
+    }
+}

@@ -1,0 +1,121 @@
+//! What the keeper knows of its lease on one datastore.
+//!
+//! Promises: a renewal counts from when it began, and only once it was written and the fences were read. What may
+//! have been written counts against the keeper at once: a witness may read a shorter lease of which the keeper
+//! never hears again.
+
+use super::{LeaseState, Millis, Policy, Renewal};
+use berth_model::availability::FenceNumber;
+use berth_model::availability::witness::Fence;
+
+/// Between renewals; a fifth of a lease if that is less.
+const PERIOD: Millis = 1_000;
+/// After one that failed.
+const RETRY: Millis = 250;
+/// So long before its lease ends a run is frozen; two fifths of a lease if that is less.
+const MARGIN: Millis = 2_000;
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct Tenure {
+    /// An exactly-one run has a disk there.
+    pub is_needed: bool,
+    last: Option<Attempt>,
+    /// When the last renewal that counted began.
+    renewed: Option<Millis>,
+    /// From then on nothing is vouched for.
+    lapses: Millis,
+    /// No witness sees it end before.
+    ends: Millis,
+    /// As of the last look.
+    fences: Vec<FenceNumber>,
+}
+
+#[derive(Clone, Debug)]
+struct Attempt {
+    renewal: Renewal,
+    began: Millis,
+    outcome: Outcome,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Outcome {
+    Open,
+    Counted,
+    Failed,
+}
+
+impl Tenure {
+    /// Whether it is due; then it has begun.
+    pub fn begin(&mut self, renewal: &Renewal, now: Millis) -> bool {
+        let is_due = self.last.as_ref().is_none_or(|last| {
+            let waited = now.saturating_sub(last.began);
+            match (last.outcome, last.renewal.lease_ms) {
+                (Outcome::Open, _) | (Outcome::Counted, None) => false,
+                (Outcome::Failed, _) => waited >= RETRY,
+                (Outcome::Counted, Some(lease_ms)) => {
+                    last.renewal != *renewal || waited >= PERIOD.min(lease_ms / 5)
+                }
+            }
+        });
+        if is_due {
+            let (lapses, ends) = term(renewal, now);
+            (self.lapses, self.ends) = (self.lapses.min(lapses), self.ends.min(ends));
+            let renewal = renewal.clone();
+            self.last = Some(Attempt { renewal, began: now, outcome: Outcome::Open });
+        }
+        is_due
+    }
+
+    pub fn end(&mut self, fences: Option<&[Fence]>) {
+        let Some(last) = self.last.as_mut().filter(|last| last.outcome == Outcome::Open) else {
+            return;
+        };
+        let Some(fences) = fences else {
+            last.outcome = Outcome::Failed;
+            return;
+        };
+        last.outcome = Outcome::Counted;
+        (self.lapses, self.ends) = term(&last.renewal, last.began);
+        self.renewed = Some(last.began);
+        self.fences = fences.iter().map(|fence| fence.number).collect();
+    }
+
+    pub fn vouches(&self, now: Millis) -> bool {
+        now < self.lapses
+    }
+
+    pub fn ends(&self) -> Millis {
+        self.ends
+    }
+
+    pub fn was_renewed(&self) -> bool {
+        self.renewed.is_some()
+    }
+
+    pub fn has(&self, fence: FenceNumber) -> bool {
+        self.fences.contains(&fence)
+    }
+
+    /// `began` is the keeper's start.
+    pub fn state(&self, policy: &Policy, began: Millis, now: Millis) -> LeaseState {
+        let age = now.saturating_sub(self.renewed.unwrap_or(began));
+        let is_gone = if self.was_renewed() { !self.vouches(now) } else { age >= policy.lease_ms };
+        if is_gone {
+            LeaseState::Gone
+        } else if !self.was_renewed() {
+            LeaseState::Starting
+        } else if age >= policy.slow_after_ms {
+            LeaseState::Slow
+        } else {
+            LeaseState::Kept
+        }
+    }
+}
+
+/// When a lease lapses, and when it ends. One that is withdrawn does neither.
+fn term(renewal: &Renewal, began: Millis) -> (Millis, Millis) {
+    renewal.lease_ms.map_or((Millis::MAX, Millis::MAX), |lease_ms| {
+        let ends = began.saturating_add(lease_ms);
+        (ends - MARGIN.min(lease_ms / 5 * 2), ends)
+    })
+}

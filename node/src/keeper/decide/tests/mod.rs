@@ -1,0 +1,226 @@
+//! The keeper's decisions, one story each; `stalls` holds them against a witness.
+
+mod stalls;
+
+use super::*;
+use berth_model::Incarnation;
+
+const POLICY: Policy =
+    Policy { lease_ms: 10_000, slow_after_ms: 3_000, node_silent_after_ms: 5_000 };
+const RUN: RunId = RunId { container: ContainerId::from_bytes([1; 32]), epoch: Epoch(3) };
+const NUMBER: FenceNumber = FenceNumber { incarnation: Incarnation(0), count: 1 };
+
+fn fence(grace_seconds: u32) -> Fence {
+    let run = FencedRun { container: RUN.container, epoch: RUN.epoch, grace_seconds };
+    Fence { number: NUMBER, runs: vec![run] }
+}
+
+/// Two datastores, and one run on the first.
+struct Host {
+    keeper: Keeper,
+    promise: Promise,
+    activity: Option<Activity>,
+}
+
+impl Host {
+    /// Both leases were renewed at 0.
+    fn new(promise: Promise) -> Host {
+        let mut host = Host { keeper: Keeper::new(POLICY, 2, 0), promise, activity: None };
+        host.renew(0, &[]);
+        host.decide(0);
+        host.activity = Some(Activity::Executing);
+        host
+    }
+
+    /// The first datastore answers whatever is open, the second never again.
+    fn renew(&mut self, now: Millis, fences: &[Fence]) -> Option<Renewal> {
+        let renewals = self.keeper.renewals(now);
+        self.keeper.renewed(0, Some(fences), now);
+        if now == 0 {
+            self.keeper.renewed(1, Some(&[]), now);
+        }
+        renewals.into_iter().find(|renewal| renewal.datastore == 0)
+    }
+
+    fn decide(&mut self, now: Millis) -> Decision {
+        let run = |activity| Run { id: RUN, promise: self.promise, datastores: vec![0], activity };
+        let survey = Survey { began: now, runs: self.activity.map(run).into_iter().collect() };
+        self.keeper.decide(&survey, now)
+    }
+
+    #[track_caller]
+    fn check(&mut self, now: Millis, step: Option<Step>) -> Decision {
+        let decision = self.decide(now);
+        assert_eq!(decision.steps, Vec::from_iter(step.map(|step| (RUN, step))), "at {now}");
+        decision
+    }
+}
+
+#[test]
+fn a_lease_is_kept_then_slow_then_gone() {
+    let host = Host::new(Promise::ExactlyOne);
+    let state = |now| host.keeper.leases(now).next().unwrap();
+    let states = [2_999, 3_000, 7_999, 8_000].map(state);
+    assert_eq!(states, [LeaseState::Kept, LeaseState::Slow, LeaseState::Slow, LeaseState::Gone]);
+    let new = Keeper::new(POLICY, 1, 0);
+    let states = [1, 10_000].map(|now| new.leases(now).next().unwrap());
+    assert_eq!(states, [LeaseState::Starting, LeaseState::Gone]);
+}
+
+#[test]
+fn an_exactly_one_run_is_frozen_before_its_lease_ends_and_thawed_by_a_renewal() {
+    let mut host = Host::new(Promise::ExactlyOne);
+    assert_eq!(host.check(7_999, None).reset_at, 10_000);
+    assert_eq!(host.check(8_000, Some(Step::Freeze)).reset_at, 10_000);
+    assert_eq!(host.check(8_100, Some(Step::Freeze)).reset_at, 10_000, "not confirmed");
+    host.activity = Some(Activity::Frozen);
+    assert_eq!(host.check(8_200, None).reset_at, 18_200);
+    host.keeper.renewals(20_000);
+    host.keeper.renewed(0, None, 20_000);
+    host.check(20_000, None);
+    host.renew(21_000, &[]);
+    host.check(21_000, Some(Step::Thaw));
+    host.check(21_100, None);
+}
+
+#[test]
+fn neither_an_at_least_one_run_nor_one_on_another_datastore_is_frozen() {
+    Host::new(Promise::AtLeastOne).check(60_000, None);
+    let mut host = Host::new(Promise::ExactlyOne);
+    host.renew(59_000, &[]);
+    host.check(60_000, None);
+}
+
+#[test]
+fn a_renewal_counts_from_when_it_began() {
+    let mut host = Host::new(Promise::ExactlyOne);
+    host.keeper.renewals(1_000);
+    assert_eq!(host.keeper.renewals(5_000), [], "one at a time");
+    host.keeper.renewed(0, Some(&[]), 7_000);
+    host.check(8_999, None);
+    host.check(9_000, Some(Step::Freeze));
+}
+
+#[test]
+fn a_shorter_lease_counts_once_it_may_be_written_and_a_longer_one_once_it_is() {
+    for (lease_ms, frozen_at) in [(5_000, 3_100), (600_000, 8_000)] {
+        let mut host = Host::new(Promise::ExactlyOne);
+        host.keeper.hear(Standing::Connected, Some(lease_ms), 100);
+        assert_eq!(host.keeper.renewals(100)[0].lease_ms, Some(lease_ms));
+        host.check(frozen_at - 1, None);
+        host.check(frozen_at, Some(Step::Freeze));
+    }
+}
+
+#[test]
+fn a_fenced_run_has_its_grace_and_the_fence_is_obeyed_once_it_is_gone() {
+    let mut host = Host::new(Promise::AtLeastOne);
+    host.renew(1_000, &[fence(3)]);
+    assert_eq!(host.check(1_000, None).stops, fence(3).runs);
+    host.renew(3_000, &[fence(3)]);
+    assert_eq!(host.check(3_999, None).stops, fence(1).runs);
+    assert_eq!(host.check(4_000, Some(Step::Kill)).obeyed, []);
+    host.activity = Some(Activity::Launching);
+    assert_eq!(host.check(4_100, None).obeyed, []);
+    host.activity = Some(Activity::Absent);
+    assert_eq!(host.check(4_200, None).obeyed, [NUMBER]);
+    assert_eq!(host.renew(4_200, &[fence(3)]).unwrap().obeyed, [NUMBER]);
+}
+
+#[test]
+fn a_survey_from_before_a_fence_does_not_obey_it() {
+    let mut host = Host::new(Promise::ExactlyOne);
+    host.renew(1_000, &[fence(0)]);
+    let mut obeyed = |began| host.keeper.decide(&Survey { began, runs: vec![] }, 1_100).obeyed;
+    assert_eq!(obeyed(1_000), []);
+    assert_eq!(obeyed(1_001), [NUMBER]);
+}
+
+#[test]
+fn there_is_no_grace_beyond_the_lease_nor_after_it() {
+    let mut host = Host::new(Promise::ExactlyOne);
+    host.renew(1_000, &[fence(60)]);
+    host.check(8_999, None);
+    host.check(9_000, Some(Step::Kill));
+    // The keeper stood still, and hears of the renewal before it looks at the time.
+    let mut host = Host::new(Promise::ExactlyOne);
+    host.renew(30_000, &[fence(60)]);
+    host.check(30_000, Some(Step::Kill));
+}
+
+#[test]
+fn an_at_least_one_that_may_have_overlapped_is_left_to_the_node_for_a_moment() {
+    let mut host = Host::new(Promise::AtLeastOne);
+    host.renew(30_000, &[fence(60)]);
+    assert_eq!(host.check(30_000, None).stops, fence(0).runs);
+    host.renew(31_000, &[fence(60)]);
+    host.check(31_499, None);
+    host.check(31_500, Some(Step::Kill));
+}
+
+#[test]
+fn a_run_that_outlives_its_kill_starves_the_watchdog() {
+    let mut host = Host::new(Promise::AtLeastOne);
+    host.renew(1_000, &[fence(0)]);
+    host.check(1_000, Some(Step::Kill));
+    assert_eq!(host.check(40_000, Some(Step::Kill)).reset_at, 31_000);
+}
+
+#[test]
+fn a_fence_is_deleted_long_after_nothing_is_left_of_its_runs() {
+    let mut host = Host::new(Promise::ExactlyOne);
+    host.activity = Some(Activity::Absent);
+    host.renew(1_000, &[fence(0)]);
+    host.decide(1_100);
+    host.decide(700_000);
+    assert_eq!(host.renew(700_000, &[fence(0)]).unwrap().spent, []);
+    host.activity = None;
+    host.decide(700_100);
+    assert_eq!(host.renew(700_100, &[]).unwrap().spent, [NUMBER]);
+    assert_eq!(host.renew(702_000, &[]).unwrap().obeyed, []);
+}
+
+#[test]
+fn a_new_keeper_thaws_only_after_a_renewal_of_its_own() {
+    for (fences, step) in [(vec![], Step::Thaw), (vec![fence(60)], Step::Kill)] {
+        let (keeper, promise) = (Keeper::new(POLICY, 2, 50), Promise::ExactlyOne);
+        let mut host = Host { keeper, promise, activity: Some(Activity::Executing) };
+        host.check(50, Some(Step::Freeze));
+        host.renew(100, &fences);
+        host.check(100, Some(step));
+    }
+}
+
+#[test]
+fn a_keeper_that_leaves_withdraws_the_leases_that_runs_depend_on() {
+    let mut host = Host::new(Promise::ExactlyOne);
+    host.keeper.leave(500);
+    assert!(!host.check(500, None).over);
+    assert_eq!(host.renew(600, &[]).unwrap().lease_ms, None);
+    assert!(host.check(600, None).over);
+
+    let mut host = Host::new(Promise::AtLeastOne);
+    host.keeper.leave(500);
+    assert!(host.check(500, None).over);
+}
+
+#[test]
+fn a_keeper_that_leaves_kills_what_it_cannot_thaw() {
+    let mut host = Host::new(Promise::ExactlyOne);
+    host.check(8_000, Some(Step::Freeze));
+    host.activity = Some(Activity::Frozen);
+    host.keeper.leave(9_000);
+    assert!(!host.check(9_000, None).over);
+    assert!(!host.check(11_000, Some(Step::Kill)).over);
+    host.activity = None;
+    assert!(host.check(11_100, None).over);
+}
+
+#[test]
+fn leases_say_what_the_node_does_until_it_is_silent() {
+    let mut host = Host::new(Promise::AtLeastOne);
+    host.keeper.hear(Standing::Isolated, None, 100);
+    assert_eq!(host.renew(100, &[]).unwrap().standing, Standing::Isolated);
+    assert_eq!(host.renew(200, &[]), None);
+    assert_eq!(host.renew(5_100, &[]).unwrap().standing, Standing::AgentDown);
+}

@@ -1,0 +1,249 @@
+//! A keeper and a witness around one datastore, where anything may take any time.
+
+use super::*;
+use crate::witness::judge::{Judge, Reading};
+use berth_model::availability::witness::LeaseSeen;
+use berth_model::{DatastoreId, HostId};
+use proptest::prelude::*;
+
+const TICK: Millis = 100;
+
+/// What goes on for a number of ticks.
+#[derive(Clone, Copy, Debug)]
+struct Weather {
+    ticks: u64,
+    /// How many parts of a renewal are done in a tick: the write, the look, the answer.
+    keeper_io: u8,
+    /// The same of the witness: the fence, the read, the answer.
+    witness_io: u8,
+    /// Renewals fail, after they were written.
+    fails: bool,
+    /// The datastore is full, so leases are withdrawn instead.
+    full: bool,
+    /// The leader wants the fence.
+    fences: bool,
+    lease_ms: Millis,
+    restarts: bool,
+    leaves: bool,
+    /// Only with a watchdog: the keeper does not get to run, or signals do nothing.
+    stalled: bool,
+    deaf: bool,
+}
+
+fn weather() -> impl Strategy<Value = Weather> {
+    let io = || prop_oneof![2 => Just(0_u8), 1 => Just(1), 3 => Just(3)];
+    let rare = || proptest::bool::weighted(0.15);
+    let lease = prop::sample::select(vec![5_000_u64, 10_000, 10_000, 30_000]);
+    let troubles = (rare(), rare(), rare(), proptest::bool::weighted(0.03), rare(), rare());
+    (prop_oneof![1_u64..4, 1_u64..200], io(), io(), any::<bool>(), lease, troubles).prop_map(
+        |(ticks, keeper_io, witness_io, fences, lease_ms, troubles)| {
+            let (fails, full, restarts, leaves, stalled, deaf) = troubles;
+            Weather {
+                ticks,
+                keeper_io,
+                witness_io,
+                fails,
+                full,
+                fences,
+                lease_ms,
+                restarts,
+                leaves,
+                stalled,
+                deaf,
+            }
+        },
+    )
+}
+
+enum Writer {
+    Idle,
+    Writes(Renewal),
+    Looks,
+    Answers(Vec<Fence>),
+}
+
+enum Reader {
+    Idle,
+    Reads { began: Millis, fence: Option<FenceNumber> },
+    Answers { began: Millis, fence: Option<FenceNumber>, reading: Option<Reading> },
+}
+
+struct World {
+    now: Millis,
+    /// `None` once it has left, or the host was reset.
+    keeper: Option<Keeper>,
+    writer: Writer,
+    activity: Activity,
+    /// When the watchdog resets the host, if there is one.
+    reset_at: Option<Millis>,
+    lease: Option<Reading>,
+    counter: u64,
+    grace_seconds: u32,
+    fenced: bool,
+    judge: Judge,
+    reader: Reader,
+    /// A witness has said that the run has ended.
+    proved: bool,
+}
+
+impl World {
+    fn new(watchdog: bool, grace_seconds: u32) -> World {
+        World {
+            now: 0,
+            keeper: Some(Keeper::new(POLICY, 1, 0)),
+            writer: Writer::Idle,
+            activity: Activity::Executing,
+            reset_at: watchdog.then_some(3_000),
+            lease: None,
+            counter: 0,
+            grace_seconds,
+            fenced: false,
+            judge: Judge::default(),
+            reader: Reader::Idle,
+            proved: false,
+        }
+    }
+
+    fn live(&mut self, weather: Weather) {
+        if let Some(keeper) = &mut self.keeper {
+            if weather.restarts {
+                (*keeper, self.writer) = (Keeper::new(POLICY, 1, self.now), Writer::Idle);
+                self.reset_at = self.reset_at.map(|at| at.min(self.now + 3_000));
+            }
+            if weather.leaves {
+                keeper.leave(self.now);
+            }
+        }
+        let guarded = self.reset_at.is_some();
+        for _ in 0..weather.ticks {
+            self.now += TICK;
+            if self.reset_at.is_some_and(|at| at <= self.now) {
+                (self.keeper, self.activity) = (None, Activity::Absent);
+            }
+            if !(guarded && weather.stalled) {
+                (0..weather.keeper_io).for_each(|_| self.write(weather));
+                self.keep(weather.lease_ms, guarded && weather.deaf);
+            }
+            (0..weather.witness_io).for_each(|_| self.witness(weather));
+            let (host, datastore) = (HostId::from_bytes([1; 16]), DatastoreId::from_bytes([2; 16]));
+            if let Some(seen) = self.judge.sighting(host, datastore, self.witness_now()) {
+                self.proved |=
+                    seen.fence.is_some() && (seen.lease == LeaseSeen::Ended || seen.obeyed);
+            }
+            assert!(!self.proved || self.activity != Activity::Executing, "at {}", self.now);
+        }
+    }
+
+    fn keep(&mut self, lease_ms: Millis, deaf: bool) {
+        let Some(keeper) = &mut self.keeper else { return };
+        keeper.hear(Standing::Connected, Some(lease_ms), self.now);
+        if let Some(renewal) = keeper.renewals(self.now).pop() {
+            self.writer = Writer::Writes(renewal);
+        }
+        let (promise, activity) = (Promise::ExactlyOne, self.activity);
+        let runs = vec![Run { id: RUN, promise, datastores: vec![0], activity }];
+        let decision = keeper.decide(&Survey { began: self.now, runs }, self.now);
+        for (_, step) in decision.steps {
+            self.activity = match step {
+                Step::Thaw => Activity::Executing,
+                Step::Freeze | Step::Kill if deaf => self.activity,
+                Step::Freeze => Activity::Frozen,
+                Step::Kill => Activity::Absent,
+            };
+        }
+        if let Some(at) = self.reset_at.as_mut().filter(|_| decision.reset_at > self.now) {
+            *at = decision.reset_at;
+        }
+        // One that leaves lets go of the watchdog, and a kill that was sent takes effect in the end.
+        if decision.over && !deaf {
+            assert_ne!(self.activity, Activity::Frozen, "it is left frozen");
+            (self.keeper, self.reset_at) = (None, None);
+        }
+    }
+
+    fn write(&mut self, weather: Weather) {
+        let Some(keeper) = &mut self.keeper else { return };
+        self.writer = match std::mem::replace(&mut self.writer, Writer::Idle) {
+            Writer::Idle => Writer::Idle,
+            Writer::Writes(Renewal { lease_ms, standing, obeyed, .. }) => {
+                self.counter += 1;
+                let reading =
+                    |lease_ms| Reading { counter: self.counter, lease_ms, standing, obeyed };
+                self.lease = lease_ms.filter(|_| !weather.full).map(reading);
+                Writer::Looks
+            }
+            Writer::Looks => {
+                Writer::Answers(Vec::from_iter(self.fenced.then(|| fence(self.grace_seconds))))
+            }
+            Writer::Answers(fences) => {
+                keeper.renewed(0, (!weather.fails).then_some(&fences[..]), self.now);
+                Writer::Idle
+            }
+        };
+    }
+
+    fn witness(&mut self, weather: Weather) {
+        let now = self.witness_now();
+        self.reader = match std::mem::replace(&mut self.reader, Reader::Idle) {
+            Reader::Idle => {
+                self.fenced |= weather.fences;
+                Reader::Reads { began: now, fence: self.fenced.then_some(NUMBER) }
+            }
+            Reader::Reads { began, fence } => {
+                Reader::Answers { began, fence, reading: self.lease.clone() }
+            }
+            Reader::Answers { began, fence, reading } => {
+                self.judge.read(began, now, fence, reading);
+                Reader::Idle
+            }
+        };
+    }
+
+    /// As fast as a clock may be.
+    fn witness_now(&self) -> Millis {
+        77_000 + self.now * 102 / 100
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(1500))]
+
+    #[test]
+    fn a_fenced_run_never_executes_once_its_lease_is_said_to_have_ended(
+        watchdog: bool,
+        grace_seconds in prop::sample::select(vec![0_u32, 5, 600]),
+        weathers in prop::collection::vec(weather(), 1..12),
+    ) {
+        let mut world = World::new(watchdog, grace_seconds);
+        for weather in weathers {
+            world.live(weather);
+        }
+    }
+}
+
+#[test]
+fn a_host_that_loses_its_datastore_is_proved_to_have_ended_and_a_healthy_one_is_left_alone() {
+    let fair = Weather {
+        ticks: 600,
+        keeper_io: 3,
+        witness_io: 3,
+        fails: false,
+        full: false,
+        fences: false,
+        lease_ms: 10_000,
+        restarts: false,
+        leaves: false,
+        stalled: false,
+        deaf: false,
+    };
+    let mut world = World::new(true, 600);
+    world.live(fair);
+    world.live(Weather { full: true, ..fair });
+    assert_eq!(world.activity, Activity::Executing);
+    world.live(fair);
+    world.live(Weather { ticks: 105, keeper_io: 0, fences: true, ..fair });
+    assert_eq!((world.proved, world.activity), (true, Activity::Frozen));
+    world.live(fair);
+    assert_eq!(world.activity, Activity::Absent);
+    assert!(world.keeper.is_some(), "the host was not reset");
+}

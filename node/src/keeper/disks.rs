@@ -1,0 +1,59 @@
+//! Where the disks of a run lie: as its settings say, but for volumes that were moved while it ran.
+//!
+//! ```text
+//! <run>/<id>/<epoch>/copy.<serial>     link to the disk that a volume is being mirrored to
+//! <run>/<id>/<epoch>/disk.<serial>     the same, once the machine goes on with that alone
+//! <run>/<id>/<epoch>/exactly-one       it has become that while it ran
+//! ```
+//!
+//! Promises: a disk is named before the machine writes it; no link is followed, so no datastore is touched.
+
+use super::admission::found;
+use crate::vm::VmSettings;
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+
+const EXACTLY_ONE: &str = "exactly-one";
+
+/// The run is about to get an address of its own, which its settings do not say.
+pub fn guard_from_now_on(run_directory: &Path) -> io::Result<()> {
+    fs::write(run_directory.join(EXACTLY_ONE), "")
+}
+
+/// Whether that was said, or may have been.
+pub(super) fn is_guarded(run_directory: &Path) -> bool {
+    run_directory.join(EXACTLY_ONE).try_exists().unwrap_or(true)
+}
+
+/// The machine is about to write `target` as well as the volume with this serial number.
+pub fn mirror_begins(run_directory: &Path, serial: &str, target: &Path) -> io::Result<()> {
+    let (copy, _) = links(run_directory, serial);
+    found(fs::remove_file(&copy))?;
+    std::os::unix::fs::symlink(target, copy)
+}
+
+/// It goes on with the copy alone, or without it. Where that cannot be said, both disks go on counting.
+pub fn mirror_ends(run_directory: &Path, serial: &str, with_copy: bool) {
+    let (copy, disk) = links(run_directory, serial);
+    let said = if with_copy { fs::rename(&copy, disk) } else { fs::remove_file(&copy) };
+    if let Err(error) = found(said) {
+        tracing::warn!(link = %copy.display(), %error, "the keeper is not told where a volume is");
+    }
+}
+
+/// A path on the datastore of each.
+pub(super) fn of(settings: &VmSettings, run_directory: &Path) -> io::Result<Vec<PathBuf>> {
+    let mut paths = vec![settings.directory.clone()];
+    for volume in &settings.volumes {
+        let (copy, disk) = links(run_directory, &volume.volume.id.serial());
+        // In this order, for the one becomes the other.
+        paths.extend(found(fs::read_link(copy))?);
+        paths.push(found(fs::read_link(disk))?.unwrap_or_else(|| volume.directory.clone()));
+    }
+    Ok(paths)
+}
+
+fn links(run_directory: &Path, serial: &str) -> (PathBuf, PathBuf) {
+    (run_directory.join(format!("copy.{serial}")), run_directory.join(format!("disk.{serial}")))
+}

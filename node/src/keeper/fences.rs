@@ -1,0 +1,195 @@
+//! Fences as files, one each.
+//!
+//! ```text
+//! <datastore>/leases/<host>.fences/<number>     written by any witness, deleted by the host's keeper
+//! <run>/fences/<datastore's name>/<number>      what the keeper has seen there, for the node
+//! ```
+//!
+//! Promises: a fence appears whole and never changes; it is on the disk when [`write`] answers; one that cannot be
+//! read is an error, never passed over. Blocks for as long as the datastore does.
+
+use crate::datastore::{read_bounded, sync_directory, write_durably};
+use berth_model::HostId;
+use berth_model::availability::FenceNumber;
+use berth_model::availability::witness::Fence;
+use berth_wire::codec;
+use berth_wire::envelope::{self, Format};
+use std::fs;
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+
+const FORMAT: Format = Format(0x4e05);
+const VERSION: u16 = 1;
+/// In bytes.
+const FENCE_MAX: usize = 16 << 20;
+/// Names of files in the making begin so.
+const DRAFT: &str = ".draft-";
+
+/// Where those of one host lie on a datastore.
+pub fn directory(datastore: &Path, host: HostId) -> PathBuf {
+    datastore.join("leases").join(format!("{host}.fences"))
+}
+
+/// Where the keeper's copies lie, in a directory for each datastore.
+pub(super) fn copies(run_directory: &Path) -> PathBuf {
+    run_directory.join("fences")
+}
+
+/// Of several who write one fence the first counts; it has to name all that the others would.
+pub fn write(directory: &Path, fence: &Fence) -> io::Result<()> {
+    unless(ErrorKind::AlreadyExists, fs::create_dir(directory))?;
+    let path = directory.join(fence.number.to_string());
+    let draft = directory.join(format!("{DRAFT}{}", crate::randomness::word()));
+    let linked = write_durably(&draft, &seal(fence)).and_then(|()| fs::hard_link(&draft, &path));
+    // The keeper deletes one that is left.
+    let _ = fs::remove_file(&draft);
+    unless(ErrorKind::AlreadyExists, linked)?;
+    sync_directory(directory)?;
+    directory.parent().map_or(Ok(()), sync_directory)?;
+    let there = read(&path)?.runs;
+    let is_there =
+        |container, epoch| there.iter().any(|run| (run.container, run.epoch) == (container, epoch));
+    if fence.runs.iter().all(|run| is_there(run.container, run.epoch)) {
+        return Ok(());
+    }
+    Err(io::Error::other(format!("{} names other runs", path.display())))
+}
+
+/// All in a directory; [`ErrorKind::NotFound`] if there is no such directory.
+pub fn list(directory: &Path) -> io::Result<Vec<Fence>> {
+    let mut fences = Vec::new();
+    for entry in fs::read_dir(directory)? {
+        let entry = entry?;
+        if entry.file_name().to_str().is_some_and(is_number) {
+            match read(&entry.path()) {
+                Ok(fence) => fences.push(fence),
+                Err(error) if error.kind() == ErrorKind::NotFound => {}
+                Err(error) => return Err(error),
+            }
+        }
+    }
+    fences.sort_by_key(|fence| fence.number);
+    Ok(fences)
+}
+
+/// Deletes these, and what witnesses left half made; one that is at work tries again.
+pub(super) fn delete(directory: &Path, numbers: &[FenceNumber]) -> io::Result<()> {
+    let names: Vec<String> = numbers.iter().map(FenceNumber::to_string).collect();
+    for entry in fs::read_dir(directory)? {
+        let entry = entry?;
+        let name = entry.file_name().to_string_lossy().into_owned();
+        if name.starts_with(DRAFT) || names.contains(&name) {
+            unless(ErrorKind::NotFound, fs::remove_file(entry.path()))?;
+        }
+    }
+    Ok(())
+}
+
+/// Makes a directory of this host hold these and no others; they need not outlast a boot.
+pub(super) fn copy(directory: &Path, fences: &[Fence]) -> io::Result<()> {
+    if fences.is_empty() {
+        return unless(ErrorKind::NotFound, fs::remove_dir_all(directory));
+    }
+    fs::create_dir_all(directory)?;
+    for fence in fences {
+        let draft = directory.join(DRAFT);
+        fs::write(&draft, seal(fence))?;
+        fs::rename(&draft, directory.join(fence.number.to_string()))?;
+    }
+    let mut gone: Vec<FenceNumber> = list(directory)?.iter().map(|fence| fence.number).collect();
+    gone.retain(|number| fences.iter().all(|fence| fence.number != *number));
+    delete(directory, &gone)
+}
+
+fn unless(harmless: ErrorKind, done: io::Result<()>) -> io::Result<()> {
+    done.or_else(|error| if error.kind() == harmless { Ok(()) } else { Err(error) })
+}
+
+fn is_number(name: &str) -> bool {
+    name.split_once('-').is_some_and(|(incarnation, count)| {
+        incarnation.parse::<u32>().is_ok() && count.parse::<u64>().is_ok()
+    })
+}
+
+fn seal(fence: &Fence) -> Vec<u8> {
+    envelope::seal(FORMAT, VERSION, &codec::encode(fence))
+}
+
+fn read(path: &Path) -> io::Result<Fence> {
+    parse(&read_bounded(path)?)
+        .map_err(|reason| io::Error::other(format!("fence {}: {reason}", path.display())))
+}
+
+fn parse(bytes: &[u8]) -> Result<Fence, String> {
+    let opened = envelope::open(FORMAT, VERSION..=VERSION, bytes);
+    let (_, payload) = opened.map_err(|error| error.to_string())?;
+    codec::decode(payload, FENCE_MAX).map_err(|error| error.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use berth_model::availability::witness::FencedRun;
+    use berth_model::{ContainerId, Epoch, Incarnation};
+
+    pub(super) fn fence(count: u64, containers: &[u8]) -> Fence {
+        let run = |byte: &u8| FencedRun {
+            container: ContainerId::from_bytes([*byte; 32]),
+            epoch: Epoch(3),
+            grace_seconds: 4,
+        };
+        let number = FenceNumber { incarnation: Incarnation(1), count };
+        Fence { number, runs: containers.iter().map(run).collect() }
+    }
+
+    #[test]
+    fn a_fence_never_loses_a_run_to_a_second_witness() {
+        let root = tempfile::tempdir().unwrap();
+        let directory = root.path().join("fences");
+        write(&directory, &fence(2, &[7, 8])).unwrap();
+        write(&directory, &fence(2, &[8])).unwrap();
+        assert!(write(&directory, &fence(2, &[8, 9])).is_err());
+        assert_eq!(list(&directory).unwrap(), [fence(2, &[7, 8])]);
+        delete(&directory, &[fence(2, &[]).number]).unwrap();
+        assert_eq!(fs::read_dir(&directory).unwrap().count(), 0);
+    }
+
+    #[test]
+    fn a_damaged_fence_is_an_error_and_another_file_is_none() {
+        let directory = tempfile::tempdir().unwrap();
+        fs::write(directory.path().join("notes"), b"what").unwrap();
+        assert_eq!(list(directory.path()).unwrap(), []);
+        fs::write(directory.path().join("1-2"), b"what").unwrap();
+        assert!(list(directory.path()).unwrap_err().to_string().contains("1-2"));
+    }
+
+    #[test]
+    fn copies_come_and_go_with_their_fences() {
+        let root = tempfile::tempdir().unwrap();
+        let directory = root.path().join("fences/shared");
+        copy(&directory, &[fence(1, &[7]), fence(2, &[8])]).unwrap();
+        copy(&directory, &[fence(2, &[8])]).unwrap();
+        assert_eq!(list(&directory).unwrap(), [fence(2, &[8])]);
+        copy(&directory, &[]).unwrap();
+        assert!(!directory.exists());
+    }
+
+    #[test]
+    fn the_bytes_of_version_one_never_change() {
+        let bytes = seal(&fence(2, &[7]));
+        assert_eq!(bytes[..4], [0x05, 0x4e, 1, 0]);
+        assert_eq!(bytes[8..], [&[1, 2, 1, 32][..], &[7; 32], &[3, 4]].concat());
+    }
+}
+
+/// Whoever reaches a datastore can write there.
+#[cfg(test)]
+mod parsers {
+    use super::*;
+
+    #[test]
+    fn fences_with_a_sum_that_fits() {
+        let fuzz = berth_fuzz::Fuzz::new([codec::encode(&super::tests::fence(2, &[7, 8]))]);
+        fuzz.run(|payload| parse(&envelope::seal(FORMAT, VERSION, payload)));
+    }
+}

@@ -1,0 +1,150 @@
+//! A hypervisor's process as the keeper holds it: frozen, thawed, killed, and seen to be so.
+//!
+//! The freezer of its control group halts it where there is one of version 2, else SIGSTOP does.
+//!
+//! Promises: signals go through a pidfd, so never to a stranger; a step asks nothing of any file system but the
+//! kernel's own.
+
+use super::decide::{RunId, Step};
+use crate::hypervisor::qemu::{self, confinement};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::process::{Signal, pidfd_send_signal};
+use std::fs::{self, File};
+use std::io::{self, Write as _};
+use std::os::fd::OwnedFd;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
+
+const FREEZER: &str = "cgroup.freeze";
+
+#[derive(Debug)]
+pub(super) struct Process {
+    pid: u32,
+    handle: OwnedFd,
+    /// Its control group, if that has a freezer.
+    group: Option<PathBuf>,
+    /// By this keeper.
+    is_held: AtomicBool,
+    is_killed: AtomicBool,
+}
+
+/// Whether the hypervisor of a run is frozen, by whichever keeper.
+pub(crate) fn is_halted(run_directory: &Path, pid: u32) -> bool {
+    let read = |path: PathBuf| fs::read_to_string(path).unwrap_or_default();
+    let mut groups = confinement::group_directories(run_directory).into_iter();
+    let stat = read(format!("/proc/{pid}/stat").into());
+    groups.any(|group| read(group.join(FREEZER)).trim() == "1")
+        || stat.rsplit_once(") ").is_some_and(|(_, rest)| rest.starts_with('T'))
+}
+
+impl Process {
+    pub fn find(run_directory: &Path, id: RunId) -> io::Result<Option<Process>> {
+        let name = crate::hypervisor::machine_name(id.container, id.epoch);
+        let Some((pid, handle)) = qemu::find_process(run_directory, &name)? else {
+            return Ok(None);
+        };
+        let mut groups = confinement::group_directories(run_directory).into_iter();
+        let group = groups.find(|group| group.join(FREEZER).exists());
+        let (is_held, is_killed) = (AtomicBool::new(false), AtomicBool::new(false));
+        Ok(Some(Process { pid, handle, group, is_held, is_killed }))
+    }
+
+    /// Answers whether that is news, and how it went.
+    pub fn take(&self, step: Step) -> (bool, io::Result<()>) {
+        match step {
+            Step::Freeze => {
+                let frozen = self.freezer("1").or_else(|_| self.signal(Signal::STOP));
+                (!self.is_held.swap(true, Ordering::Relaxed), frozen)
+            }
+            Step::Thaw => {
+                let thawed = if self.group.is_some() { self.freezer("0") } else { Ok(()) };
+                let thawed = self.signal(Signal::CONT).and(thawed);
+                (self.is_held.swap(false, Ordering::Relaxed), thawed)
+            }
+            Step::Kill => {
+                (!self.is_killed.swap(true, Ordering::Relaxed), self.signal(Signal::KILL))
+            }
+        }
+    }
+
+    /// With all of its threads, and so with its files and their locks.
+    pub fn is_gone(&self) -> bool {
+        let mut handle = [PollFd::new(&self.handle, PollFlags::IN)];
+        let at_once = Timespec { tv_sec: 0, tv_nsec: 0 };
+        poll(&mut handle, Some(&at_once)).is_ok_and(|ready| ready > 0)
+    }
+
+    /// Whether this keeper froze it, and every thread has halted. One that waits for a disk has not: its write
+    /// may still land.
+    pub fn is_frozen(&self) -> bool {
+        self.is_held.load(Ordering::Relaxed) && (self.group_is_frozen() || self.is_stopped())
+    }
+
+    fn group_is_frozen(&self) -> bool {
+        let events = |group: &PathBuf| fs::read_to_string(group.join("cgroup.events")).ok();
+        let events = self.group.as_ref().and_then(events).unwrap_or_default();
+        ["populated 1", "frozen 1"].iter().all(|fact| events.lines().any(|line| line == *fact))
+    }
+
+    fn is_stopped(&self) -> bool {
+        let Ok(mut threads) = fs::read_dir(format!("/proc/{}/task", self.pid)) else {
+            return false;
+        };
+        threads.all(|thread| {
+            let stat = thread.and_then(|thread| fs::read_to_string(thread.path().join("stat")));
+            // The name may hold spaces and brackets; the state stands behind its last bracket.
+            let stat = stat.unwrap_or_default();
+            stat.rsplit_once(") ").is_some_and(|(_, rest)| rest.starts_with(['T', 't', 'Z']))
+        })
+    }
+
+    fn freezer(&self, state: &str) -> io::Result<()> {
+        let group = self.group.as_ref().ok_or(io::ErrorKind::Unsupported)?;
+        File::options().write(true).open(group.join(FREEZER))?.write_all(state.as_bytes())
+    }
+
+    fn signal(&self, signal: Signal) -> io::Result<()> {
+        match pidfd_send_signal(&self.handle, signal) {
+            Ok(()) | Err(rustix::io::Errno::SRCH) => Ok(()),
+            Err(error) => Err(error.into()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::keeper::tests::until;
+    use rustix::process::{Pid, PidfdFlags, pidfd_open};
+
+    #[actix_rt::test]
+    async fn a_freezer_halts_it_where_there_is_one_and_a_signal_elsewhere() {
+        let mounts = fs::read_to_string("/proc/self/mounts").unwrap();
+        let root = mounts.lines().find(|line| line.contains(" cgroup2 "));
+        let root = root.and_then(|line| line.split(' ').nth(1)).expect("version 2 is mounted");
+        let group = tempfile::tempdir_in(root).expect("this test has to be allowed to make groups");
+        let group = group.keep();
+        for group in [None, Some(group)] {
+            let mut child = std::process::Command::new("sleep").arg("100").spawn().unwrap();
+            if let Some(group) = &group {
+                fs::write(group.join("cgroup.procs"), child.id().to_string()).unwrap();
+            }
+            let handle = pidfd_open(Pid::from_child(&child), PidfdFlags::empty()).unwrap();
+            let (is_held, is_killed) = Default::default();
+            let process = Process { pid: child.id(), handle, group, is_held, is_killed };
+            for step in [Step::Freeze, Step::Thaw, Step::Freeze] {
+                assert!(matches!(process.take(step), (true, Ok(()))), "{step:?}");
+                let halted = || process.group_is_frozen() || process.is_stopped();
+                until(|| halted() == (step == Step::Freeze)).await;
+            }
+            assert!(process.is_frozen() && !process.is_gone());
+            assert_eq!(process.is_stopped(), process.group.is_none());
+            process.take(Step::Kill).1.unwrap();
+            until(|| process.is_gone()).await;
+            child.wait().unwrap();
+            if let Some(group) = process.group {
+                fs::remove_dir(group).unwrap();
+            }
+        }
+    }
+}

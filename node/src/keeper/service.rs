@@ -1,0 +1,114 @@
+//! The keeper's side of the link to the node, and what the two say to each other.
+
+use super::Event;
+use super::decide::Judgement;
+use crate::causes::with_causes;
+use crate::control::{self, ControlError, ControlLink};
+use berth_model::availability::witness::{FencedRun, Standing};
+use serde::{Deserialize, Serialize};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::net::{UnixListener, UnixStream};
+use tokio::sync::{Semaphore, mpsc, watch};
+
+const SOCKET: &str = "keeper.sock";
+/// Links from nodes that are served at once; there is one node, and one that is going.
+const LINKS_MAX: usize = 8;
+const ACCEPT_RETRY: Duration = Duration::from_secs(1);
+
+/// From the node, at least each second.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ToKeeper {
+    /// Of a node that knows no fences.
+    Beat,
+    Word(Word),
+}
+
+/// The answer to each, in the same order.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum FromKeeper {
+    Judged(Judgement),
+    Status(Status),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Word {
+    pub standing: Standing,
+    /// `None` if the cell never said.
+    pub lease_seconds: Option<u32>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Status {
+    pub judgement: Judgement,
+    /// Fenced runs that have a directory here, with what is left of their grace.
+    pub stops: Vec<FencedRun>,
+    /// A watchdog resets the host if the keeper fails.
+    pub is_strong: bool,
+    /// Runs that are frozen now.
+    pub frozen: u64,
+    /// Since the keeper's start: runs that it froze and killed, and fences that it obeyed.
+    pub freezes: u64,
+    pub kills: u64,
+    pub obeyed: u64,
+}
+
+impl Default for Word {
+    fn default() -> Word {
+        Word { standing: Standing::Connected, lease_seconds: None }
+    }
+}
+
+/// Where the keeper of a host listens.
+pub fn socket(run_directory: &Path) -> PathBuf {
+    run_directory.join(SOCKET)
+}
+
+pub(super) async fn serve(
+    listener: UnixListener,
+    events: mpsc::Sender<Event>,
+    status: watch::Receiver<Status>,
+) {
+    let slots = Arc::new(Semaphore::new(LINKS_MAX));
+    loop {
+        let Ok(slot) = slots.clone().acquire_owned().await else {
+            return;
+        };
+        let stream = match listener.accept().await {
+            Ok((stream, _)) => stream,
+            Err(error) => {
+                tracing::warn!(%error, "keeper cannot take a connection");
+                tokio::time::sleep(ACCEPT_RETRY).await;
+                continue;
+            }
+        };
+        let (events, status) = (events.clone(), status.clone());
+        actix_rt::spawn(async move {
+            let _slot = slot;
+            if let Err(error) = answer(stream, events, status).await {
+                tracing::warn!(error = with_causes(&error), "link of a node broke");
+            }
+        });
+    }
+}
+
+async fn answer(
+    stream: UnixStream,
+    events: mpsc::Sender<Event>,
+    status: watch::Receiver<Status>,
+) -> Result<(), ControlError> {
+    let mut link = ControlLink::open(stream, &control::hello()).await?;
+    while let Some(message) = link.receive().await? {
+        let status = status.borrow().clone();
+        let (word, answer) = match message {
+            ToKeeper::Beat => (Word::default(), FromKeeper::Judged(status.judgement)),
+            ToKeeper::Word(word) => (word, FromKeeper::Status(status)),
+        };
+        if events.send(Event::Heard(word)).await.is_err() {
+            break;
+        }
+        link.send(&answer).await?;
+    }
+    Ok(())
+}

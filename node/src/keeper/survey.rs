@@ -1,0 +1,169 @@
+//! The thread that finds this host's runs in the run directory, without the node.
+//!
+//! Promises: no datastore is touched; what is not known counts against a run: one whose settings cannot be read is
+//! exactly-one, and one with a disk at an unknown place has one on every datastore.
+
+use super::admission::{found, is_admitted};
+use super::decide::{Activity, Run, RunId, Survey};
+use super::process::Process;
+use super::{Event, KeeperError, Options, disks};
+use crate::clock::since_boot_ms;
+use crate::vm::{self, VmSettings};
+use berth_model::Epoch;
+use berth_model::availability::{Care, Promise};
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::io;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::str::FromStr;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::mpsc;
+
+const PERIOD: Duration = Duration::from_millis(250);
+
+/// A survey, and the processes in it.
+pub(super) struct Surveyed {
+    pub survey: Survey,
+    pub processes: BTreeMap<RunId, Arc<Process>>,
+}
+
+pub(super) struct Surveyor {
+    run_directory: PathBuf,
+    datastores: Vec<PathBuf>,
+    known: BTreeMap<RunId, Known>,
+}
+
+struct Known {
+    /// Inode and time of the file that `settings` are from.
+    version: (u64, i64, i64),
+    /// `None` if they cannot be read.
+    settings: Option<(VmSettings, Promise)>,
+    process: Option<Arc<Process>>,
+}
+
+/// Sends an [`Event::Surveyed`] again and again, until nobody listens.
+pub(super) fn start(options: &Options, events: mpsc::Sender<Event>) -> Result<(), KeeperError> {
+    let mut surveyor = Surveyor::new(options);
+    let work = move || {
+        let mut logged = None;
+        while !events.is_closed() {
+            match surveyor.survey() {
+                Ok(surveyed) => {
+                    logged = None;
+                    // The loop ends if that fails.
+                    let _ = events.blocking_send(Event::Surveyed(surveyed));
+                }
+                Err(error) if logged.replace(error.kind()) == Some(error.kind()) => {}
+                Err(error) => tracing::error!(%error, "cannot find out what runs on this host"),
+            }
+            std::thread::park_timeout(PERIOD);
+        }
+    };
+    super::thread("survey", work).map(drop)
+}
+
+impl Surveyor {
+    pub fn new(options: &Options) -> Surveyor {
+        Surveyor {
+            run_directory: options.run_directory.clone(),
+            datastores: options.datastores.iter().map(|store| store.path.clone()).collect(),
+            known: BTreeMap::new(),
+        }
+    }
+
+    pub fn survey(&mut self) -> io::Result<Surveyed> {
+        let began = since_boot_ms();
+        // A process is held until it is gone, whatever becomes of its directory.
+        let mut ids: BTreeSet<RunId> = self.known.keys().copied().collect();
+        for (container, directory) in named(&self.run_directory)? {
+            // Under epoch 0 a container VM is visited, and runs nothing.
+            let epochs = named::<u64>(&directory)?.into_iter().filter(|(epoch, _)| *epoch > 0);
+            ids.extend(epochs.map(|(epoch, _)| RunId { container, epoch: Epoch(epoch) }));
+        }
+        let runs = ids.into_iter().filter_map(|id| self.look(id)).collect();
+        let processes = self.known.iter();
+        let processes = processes.filter_map(|(id, known)| Some((*id, known.process.clone()?)));
+        Ok(Surveyed { survey: Survey { began, runs }, processes: processes.collect() })
+    }
+
+    /// `None` if there is no such run yet, or any more.
+    fn look(&mut self, id: RunId) -> Option<Run> {
+        let directory = self.run_directory.join(format!("{}/{}", id.container, id.epoch.0));
+        let mut known = self.known.remove(&id);
+        let process = known.as_mut().and_then(|known| known.process.take());
+        let process = process.filter(|process| !process.is_gone());
+        let version = found(fs::metadata(vm::settings_path(&directory)));
+        let version = version.map(|file| file.map(|it| (it.ino(), it.mtime(), it.mtime_nsec())));
+        let mut known = match (version, known) {
+            (Ok(None), _) if process.is_none() => return None,
+            (Ok(Some(version)), Some(known)) if known.version == version => known,
+            (Ok(None) | Err(_), Some(known)) => known,
+            (version, _) => self.read(id, &directory, version.ok().flatten().unwrap_or_default()),
+        };
+        let mut may_launch = false;
+        known.process = process.or_else(|| {
+            // The lock first: it is held until the process can be found.
+            may_launch = found(is_admitted(&directory)).map_or(true, |held| held == Some(true));
+            let process = Process::find(&directory, id);
+            may_launch |= process.is_err();
+            process.ok().flatten().filter(|process| !process.is_gone()).map(Arc::new)
+        });
+        let activity = match &known.process {
+            Some(process) if process.is_frozen() => Activity::Frozen,
+            Some(_) => Activity::Executing,
+            None if may_launch => Activity::Launching,
+            None => Activity::Absent,
+        };
+        let settings = known.settings.as_ref();
+        let promise = settings.map_or(Promise::ExactlyOne, |(_, promise)| *promise);
+        let is_guarded = promise == Promise::ExactlyOne || disks::is_guarded(&directory);
+        let promise = if is_guarded { Promise::ExactlyOne } else { promise };
+        let datastores = settings.and_then(|(settings, _)| self.positions(settings, &directory));
+        let datastores = datastores.unwrap_or_else(|| (0..self.datastores.len()).collect());
+        self.known.insert(id, known);
+        Some(Run { id, promise, datastores, activity })
+    }
+
+    fn read(&self, id: RunId, directory: &Path, version: (u64, i64, i64)) -> Known {
+        let RunId { container, epoch } = id;
+        let settings = vm::read_settings(directory).unwrap_or_else(|error| {
+            tracing::error!(%container, %epoch, %error, "a run is taken for exactly-one");
+            None
+        });
+        if settings.as_ref().is_some_and(|settings| self.positions(settings, directory).is_none()) {
+            tracing::error!(%container, %epoch, "a run has a disk on none of the keeper's \
+                datastores; give the keeper the same as the node");
+        }
+        let settings = settings.map(|settings| {
+            let promise = Care::of(&settings.order.spec).promise;
+            (settings, promise)
+        });
+        Known { version, settings, process: None }
+    }
+
+    /// Of the datastores of its disks; `None` if one is unknown.
+    fn positions(&self, settings: &VmSettings, directory: &Path) -> Option<Vec<usize>> {
+        let position = |disk: &PathBuf| {
+            let holders = self.datastores.iter().enumerate();
+            let holders = holders.filter(|(_, datastore)| disk.starts_with(datastore));
+            holders.max_by_key(|(_, path)| path.as_os_str().len()).map(|(position, _)| position)
+        };
+        disks::of(settings, directory).ok()?.iter().map(position).collect()
+    }
+}
+
+/// Directories in a directory that are named as a `T`.
+fn named<T: FromStr>(directory: &Path) -> io::Result<Vec<(T, PathBuf)>> {
+    let mut all = Vec::new();
+    for entry in found(fs::read_dir(directory))?.into_iter().flatten() {
+        let Some(entry) = found(entry)? else { break };
+        if let Some(name) = entry.file_name().to_str().and_then(|name| name.parse().ok())
+            && !entry.file_type().is_ok_and(|kind| !kind.is_dir())
+        {
+            all.push((name, entry.path()));
+        }
+    }
+    Ok(all)
+}

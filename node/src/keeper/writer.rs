@@ -1,0 +1,154 @@
+//! The thread that renews one lease and then looks for fences; only it waits for that datastore.
+//!
+//! Promises: a renewal counts only on the datastore that was there at first, not on a bare mount point. Where the
+//! datastore is too full for the lease it is withdrawn, which vouches as well as a renewal, for nobody can see it
+//! end. Does not: make a directory a datastore; the node does.
+
+use super::decide::Renewal;
+use super::lease::{self, Lease, OBEYED_MAX};
+use super::{Event, KeeperError, Options, fences};
+use crate::causes::with_causes;
+use crate::datastore::locks::OwnLock;
+use crate::datastore::{Datastore, DatastoreOptions, is_full};
+use berth_model::HostId;
+use berth_model::availability::witness::Fence;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::mpsc::{SyncSender, sync_channel};
+use tokio::sync::mpsc;
+
+struct Writer {
+    options: DatastoreOptions,
+    host: HostId,
+    boot: String,
+    counter: u64,
+    /// As it was found first.
+    datastore: Option<Datastore>,
+    lock: OwnLock,
+    copies: PathBuf,
+    /// What is in `copies`; `None` while that is not known.
+    copied: Option<Vec<Fence>>,
+    is_full: bool,
+    /// As it was logged.
+    trouble: Option<String>,
+}
+
+/// Each renewal is answered by an [`Event::Renewed`]. It ends with the sender.
+pub(super) fn start(
+    keeper: &Options,
+    options: &DatastoreOptions,
+    boot: &str,
+    events: mpsc::Sender<Event>,
+) -> Result<SyncSender<Renewal>, KeeperError> {
+    let mut writer = Writer {
+        options: options.clone(),
+        host: keeper.host_id,
+        boot: boot.to_owned(),
+        counter: crate::randomness::number(),
+        datastore: None,
+        lock: OwnLock::default(),
+        copies: fences::copies(&keeper.run_directory).join(&options.name),
+        copied: None,
+        is_full: false,
+        trouble: None,
+    };
+    let (renewals, due) = sync_channel::<Renewal>(1);
+    super::thread("lease", move || {
+        while let Ok(renewal) = due.recv() {
+            let (datastore, outcome) = (renewal.datastore, writer.renew(renewal));
+            let trouble = outcome.as_ref().err().cloned();
+            if trouble.is_some() && trouble != writer.trouble {
+                let datastore = &writer.options.name;
+                // A new one is marked by the node in a moment; else the lease is soon called gone.
+                match writer.datastore {
+                    None => tracing::info!(datastore, trouble, "datastore is waited for"),
+                    Some(_) => tracing::error!(datastore, trouble, "lease was not renewed"),
+                }
+            }
+            writer.trouble = trouble;
+            if events.blocking_send(Event::Renewed { datastore, fences: outcome.ok() }).is_err() {
+                return;
+            }
+        }
+    })?;
+    Ok(renewals)
+}
+
+impl Writer {
+    fn renew(&mut self, renewal: Renewal) -> Result<Vec<Fence>, String> {
+        let datastore = self.datastore.clone().map_or_else(|| self.find(), Ok)?;
+        self.datastore = Some(datastore.clone());
+        let directory = fences::directory(&datastore.path, self.host);
+        if !renewal.spent.is_empty()
+            && let Err(error) = fences::delete(&directory, &renewal.spent)
+        {
+            tracing::debug!(datastore = datastore.name, %error, "old fences stay");
+        }
+        // Other hosts notice that it is missing; the lease is worth as much without it.
+        if let Err(error) = self.lock.hold(&datastore, self.host) {
+            tracing::debug!(datastore = datastore.name, %error, "no lock is held for others to test");
+        }
+        self.write(&datastore.lease(self.host), renewal).map_err(|error| error.to_string())?;
+        let fences = look(&directory).map_err(|error| error.to_string())?;
+        if self.find()?.id != datastore.id {
+            return Err(
+                "it is another datastore than before; restart the keeper if it is meant to be"
+                    .to_owned(),
+            );
+        }
+        self.copy(&fences);
+        Ok(fences)
+    }
+
+    fn find(&self) -> Result<Datastore, String> {
+        Datastore::find(&self.options).map_err(|error| with_causes(&error))
+    }
+
+    fn write(&mut self, path: &Path, renewal: Renewal) -> io::Result<()> {
+        let Renewal { lease_ms, standing, mut obeyed, .. } = renewal;
+        let Some(lease_ms) = lease_ms else { return lease::withdraw(path) };
+        // A node that has no copy of a fence might still launch what it names.
+        obeyed.truncate(if self.copied.is_some() { OBEYED_MAX } else { 0 });
+        self.counter = self.counter.wrapping_add(1);
+        let (host, boot, counter) = (self.host, self.boot.clone(), self.counter);
+        let written =
+            lease::write(path, &Lease { host, boot, counter, lease_ms, standing, obeyed });
+        let was_full = std::mem::replace(&mut self.is_full, written.as_ref().is_err_and(is_full));
+        if self.is_full && !was_full {
+            let datastore = &self.options.name;
+            tracing::warn!(datastore, "no space for the lease; it is withdrawn until there is");
+        }
+        if self.is_full { lease::withdraw(path) } else { written }
+    }
+
+    /// Before the keeper hears of them: what it finds not to be launched then, never will be.
+    fn copy(&mut self, fences: &[Fence]) {
+        if self.copied.as_deref() == Some(fences) {
+            return;
+        }
+        let datastore = &self.options.name;
+        let before = self.copied.take().unwrap_or_default();
+        for fence in fences.iter().filter(|fence| !before.contains(fence)) {
+            let (runs, fence) = (fence.runs.len(), fence.number);
+            tracing::warn!(datastore, %fence, runs, "this host is fenced");
+        }
+        match fences::copy(&self.copies, fences) {
+            Ok(()) => self.copied = Some(fences.to_vec()),
+            Err(error) => tracing::error!(datastore, %error, "fences cannot be shown to the node"),
+        }
+    }
+}
+
+/// A client of a file server may remember for long that a directory is not there, but not against its own
+/// attempt to make it.
+fn look(directory: &Path) -> io::Result<Vec<Fence>> {
+    match fences::list(directory) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+        listed => return listed,
+    }
+    match std::fs::create_dir(directory) {
+        Err(error) if is_full(&error) => Ok(Vec::new()),
+        Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
+        Ok(()) | Err(_) => fences::list(directory),
+    }
+}

@@ -1,0 +1,113 @@
+//! The hypervisor that the settings ask for: what confines its processes, and which machines it makes ahead.
+
+use super::blocking;
+use crate::facts::FactsError;
+use crate::hypervisor::qemu::clones::{ClonesOptions, Kind, Limits, Uplink};
+use crate::hypervisor::qemu::command_line::UserNetwork;
+use crate::hypervisor::qemu::confinement::{Confiner, Gauges, Groups, GroupsOptions};
+use crate::hypervisor::qemu::{Qemu, QemuOptions};
+use crate::hypervisor::simulated::Simulated;
+use crate::hypervisor::{Hypervisor, LaunchError};
+use crate::options::{CloneOptions, GuestEgress, HypervisorKind, NetworkDriver, Settings};
+use crate::session::Contact;
+use berth_metrics::clones::CloneMetrics;
+use berth_metrics::node::NodeMetrics;
+use berth_model::cluster::ClusterPolicy;
+use berth_model::endpoint::EndpointDefaults;
+use berth_model::{Bytes, Demand};
+use std::sync::Arc;
+use tokio::sync::watch;
+
+/// What confines hypervisors here; a simulated one has no process to confine.
+pub(super) async fn confiner(
+    settings: &Settings,
+    metrics: &NodeMetrics,
+) -> Result<Confiner, FactsError> {
+    match settings.hypervisor {
+        HypervisorKind::Simulated => Ok(Confiner::without_groups()),
+        HypervisorKind::Qemu => {
+            let options = GroupsOptions {
+                parent: settings.cgroup_parent.clone(),
+                host_name: settings.host_name.clone(),
+                host: settings.host,
+                memory: crate::facts::capacity(settings)?.memory,
+            };
+            let groups = blocking(move || Groups::open(&options)).await;
+            let gauges =
+                Gauges { bound: metrics.vms_bound.clone(), grouped: metrics.vms_grouped.clone() };
+            Ok(Confiner::new(groups.map(Arc::new), Some(gauges)))
+        }
+    }
+}
+
+pub(super) async fn hypervisor(
+    settings: &Settings,
+    confiner: Confiner,
+    metrics: CloneMetrics,
+) -> Result<Arc<dyn Hypervisor>, LaunchError> {
+    let log_limit = Bytes::mib(settings.limits.log_mib);
+    match settings.hypervisor {
+        HypervisorKind::Simulated => {
+            let simulated = Simulated::new(settings.deadlines, log_limit);
+            Ok(Arc::new(simulated.with_syslog(settings.syslog.clone())))
+        }
+        HypervisorKind::Qemu => {
+            let options = QemuOptions {
+                program: settings.qemu.clone(),
+                image_tool: settings.qemu_img.clone(),
+                storage_daemon: settings.qemu_storage_daemon.clone(),
+                format_tool: settings.mkfs.clone(),
+                assets: settings.assets_directory.clone(),
+                state_directory: settings.state_directory.clone(),
+                accelerator: settings.accelerator,
+                user_network: match settings.guest_egress {
+                    GuestEgress::Allow => UserNetwork::Open,
+                    GuestEgress::LoopbackProtected => UserNetwork::Restricted,
+                },
+                taps: match settings.network_driver {
+                    NetworkDriver::Switch => false,
+                    NetworkDriver::Kernel => true,
+                },
+                deadlines: settings.deadlines,
+                log_limit,
+                syslog: settings.syslog.clone(),
+                confiner,
+                clones: clones(settings, metrics),
+            };
+            let hypervisor: Arc<dyn Hypervisor> = Qemu::open(options).await?;
+            Ok(hypervisor)
+        }
+    }
+}
+
+fn clones(settings: &Settings, metrics: CloneMetrics) -> ClonesOptions {
+    let CloneOptions { enabled, idle, most, templates_directory } = settings.clones.clone();
+    let default = || settings.state_directory.join("templates");
+    // What a container VM is that names nothing, on a cluster that nobody changed.
+    let usual = Demand { memory: EndpointDefaults::default().memory, ..Demand::default() };
+    ClonesOptions {
+        templates: templates_directory.unwrap_or_else(default),
+        spares: settings.run_directory.join("spares"),
+        limits: enabled.then_some(Limits { idle, most }),
+        usual: Some(Kind {
+            vcpus: 1,
+            memory: usual.memory_class(),
+            cpu_model: ClusterPolicy::default().cpu_model,
+            network: Uplink::Switch,
+        }),
+        metrics,
+    }
+}
+
+/// Gets ready for what the hosts run whose leases this one watches.
+pub(super) async fn expect_machines(
+    mut contact: watch::Receiver<Contact>,
+    hypervisor: Arc<dyn Hypervisor>,
+) {
+    while contact.changed().await.is_ok() {
+        let told = contact.borrow_and_update().watch.clone();
+        for kind in told.iter().flat_map(|told| &told.expected) {
+            hypervisor.expect_kind(kind);
+        }
+    }
+}

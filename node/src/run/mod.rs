@@ -1,0 +1,353 @@
+//! The node process: makes every part, in an order in which each finds what it needs, and waits.
+//!
+//! Promises: what runs is adopted before anybody is obeyed; whatever is wrong with the
+//! configuration or the host is said before the first session. At the end container VMs go on; the
+//! next node adopts them.
+
+mod error;
+mod hypervisor;
+
+pub use error::NodeError;
+
+use crate::agent::{self, Agent, Introduce, Locate};
+use crate::datastore::{Reached, ReachedReader, Registrar, locks};
+use crate::facts::{FactsError, Gatherer, Guard, Machine};
+use crate::images::{self, Loader};
+use crate::mailbox::Mailbox;
+use crate::metrics_server;
+use crate::networks::Networks;
+use crate::options::{GuestEgress, Options, Settings};
+use crate::registry::Registries;
+use crate::session::{self, Contact, FactsGathered, Session, Testify};
+use crate::volumes::backups::BackupStores;
+use crate::{keeper, standing, streams, usage, vm, witness};
+use berth_metrics::clones::CloneMetrics;
+use berth_metrics::node::NodeMetrics;
+use berth_metrics::vm::VmMetrics;
+use berth_metrics::{Registry, certificate};
+use berth_model::HostId;
+use berth_model::session::{FromNode, Schedulers};
+use berth_wire::identity::{Identity, Role};
+use berth_wire::tls::Tls;
+use hypervisor::{confiner, expect_machines, hypervisor};
+use std::fs;
+use std::net::TcpListener;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::watch;
+
+/// How often the host is looked at anew.
+const FACTS_PERIOD: Duration = Duration::from_secs(10);
+
+/// Runs until `shutdown` answers. Call it inside an actix system.
+pub async fn run(options: Options, shutdown: impl Future<Output = ()>) -> Result<(), NodeError> {
+    let settings = options.validate()?;
+    let tls = Tls::load(&settings.tls)?;
+    check_identity(tls.identity(), settings.host)?;
+    for path in [&settings.run_directory, &settings.state_directory] {
+        fs::create_dir_all(path)
+            .map_err(|source| NodeError::Directory { path: path.clone(), source })?;
+    }
+    let _lock = lock(&settings.run_directory)?;
+    keeper::name_host(&settings.run_directory, settings.host)
+        .map_err(|source| NodeError::Directory { path: settings.run_directory.clone(), source })?;
+    let registry = Registry::new();
+    let metrics = NodeMetrics::register(&registry).map_err(NodeError::Registry)?;
+    let vm_metrics = VmMetrics::register(&registry).map_err(NodeError::Registry)?;
+    let clones = CloneMetrics::register(&registry).map_err(NodeError::Registry)?;
+    certificate::register(&registry, tls.expires_at_ms()).map_err(NodeError::Registry)?;
+    let (server, address) = metrics_server::serve(settings.metrics_listen, Some(&tls), registry)?;
+    let server_handle = server.handle();
+    actix_rt::spawn(server);
+    let name = &settings.host_name;
+    tracing::info!(host = %settings.host, name, metrics = %address, "node starts");
+    if let Some(days) = tls.days_to_renew(crate::clock::now().0) {
+        tracing::warn!(days, "the certificate expires soon; issue another, then restart");
+    }
+
+    let (mut registrar, datastores) = Registrar::new(&settings);
+    // Before anything is adopted: runs lie on datastores.
+    let registrar = blocking(move || {
+        registrar.survey();
+        registrar
+    })
+    .await;
+    let heard = schedulers_heard_of(&settings.state_directory);
+    // Before the cell says anything, the configuration does.
+    let told = heard.as_ref().map_or(&settings.schedulers, |heard| &heard.addresses);
+    let schedulers = watch::Sender::new(told.keys().copied().collect());
+    // Before machines are made ahead, and before any is adopted.
+    let networks = open_networks(&settings).await;
+    networks.close_off(&settings.closed);
+    networks.close(told);
+    networks.reserve([settings.stream_listen.port(), address.port()].into());
+    actix_rt::spawn(networks.clone().attend(metrics.clone()));
+    let confiner = confiner(&settings, &metrics).await?;
+    let hypervisor =
+        hypervisor(&settings, confiner.clone(), clones).await.map_err(NodeError::Hypervisor)?;
+    metrics.shares.set(i64::from(hypervisor.weighs()));
+    let left = vm::saved_settings(&settings.run_directory)
+        .await
+        .map_err(|source| NodeError::Adopt { path: settings.run_directory.clone(), source })?;
+    let passages = vm::migration::Passages::default();
+    let around = agent::Surroundings {
+        run_directory: settings.run_directory.clone(),
+        datastores: datastores.clone(),
+        hypervisor: hypervisor.clone(),
+        networks: networks.clone(),
+        passages: passages.clone(),
+        vm_metrics,
+        metrics: metrics.clone(),
+    };
+    let (agent, changes) = Agent::start(around, left);
+    let (contact, guard) = attend_keeper(&settings, &agent, &metrics);
+    sweep(&datastores, settings.host).await;
+
+    let (listener, stream_address) = listen(&settings)?;
+    let registries = Registries::new(settings.registries.clone());
+    let backups = BackupStores::new(&settings.backup_stores).map_err(NodeError::Backups)?;
+    let loader = Loader::new(settings.host, &settings.limits, registries, metrics.clone());
+    let around = streams::Surroundings {
+        tls: tls.clone(),
+        agent: Mailbox::<Locate>::new(&agent, metrics.mailbox("agent")),
+        visits: Mailbox::new(&agent, metrics.mailbox("agent")),
+        changes,
+        datastores: datastores.clone(),
+        loader,
+        schedulers: schedulers.subscribe(),
+        metrics: metrics.clone(),
+        limit: settings.limits.streams,
+        image_grace: Duration::from_secs(settings.limits.image_grace_seconds),
+        hypervisor: hypervisor.clone(),
+        image_tool: settings.qemu_img.clone(),
+        backups,
+        passages,
+    };
+    // A thread of their own: what encrypts an archive must not keep a heartbeat waiting.
+    let streams = actix_rt::Arbiter::new();
+    streams.spawn(streams::serve(listener, around));
+
+    let machine = Machine {
+        accelerator: hypervisor.accelerator(),
+        hypervisor: hypervisor.description(),
+        compatibility: hypervisor.compatibility(),
+        stream_address,
+        shares: hypervisor.weighs(),
+        networks: networks.clone(),
+        guard: guard.clone(),
+    };
+    // Else the cell would take this host for one that knows no networks.
+    networks.introduced().await;
+    let gatherer = Gatherer::new(settings.clone(), machine, registrar, metrics.clone());
+    let (gatherer, facts) = gather(gatherer).await;
+    let session = Session::start(
+        session::Surroundings {
+            tls,
+            seeds: settings.schedulers.clone(),
+            floor: session::FLOOR.load(&settings.state_directory).map_err(|source| {
+                NodeError::State { path: settings.state_directory.clone(), source }
+            })?,
+            heard,
+            schedulers,
+            contact: contact.clone(),
+            state_directory: settings.state_directory.clone(),
+            agent: Mailbox::new(&agent, metrics.mailbox("agent")),
+            networks: networks.clone(),
+            metrics: metrics.clone(),
+        },
+        facts?,
+    );
+    let reports = Mailbox::new(&session, metrics.mailbox("session"));
+    Mailbox::new(&agent, metrics.mailbox("agent")).ask(Introduce(reports)).await;
+    let told = Mailbox::new(&session, metrics.mailbox("session"));
+    actix_rt::spawn(keep_gathering(gatherer, told, networks, guard));
+    let testify = Mailbox::new(&session, metrics.mailbox("session"));
+    let (runs, fencing) = (Mailbox::new(&agent, metrics.mailbox("agent")), metrics.fencing);
+    actix_rt::spawn(usage::run(contact.subscribe(), runs, testify.clone(), fencing.clone()));
+    actix_rt::spawn(expect_machines(contact.subscribe(), hypervisor.clone()));
+    let tell = move |sightings| testify.post(Testify(FromNode::Sightings(sightings)));
+    actix_rt::spawn(witness::run(contact.subscribe(), datastores, fencing, tell));
+
+    shutdown.await;
+    tracing::info!("node ends; what runs goes on");
+    streams.stop();
+    hypervisor.close().await;
+    server_handle.stop(false).await;
+    blocking(move || confiner.close()).await;
+    Ok(())
+}
+
+/// Answers where the session is to show its contact, and what keeper and locks say.
+fn attend_keeper(
+    settings: &Settings,
+    agent: &actix::Addr<Agent>,
+    metrics: &NodeMetrics,
+) -> (watch::Sender<Contact>, Guard) {
+    let terms = session::TERMS.load(&settings.state_directory).unwrap_or_else(|error| {
+        tracing::warn!(%error, "what the cell told of leases and landmarks cannot be read");
+        None
+    });
+    let contact = watch::Sender::new(Contact { terms, ..Contact::default() });
+    let (words, word) = watch::channel(keeper::Word::default());
+    actix_rt::spawn(standing::run(contact.subscribe(), words, metrics.fencing.clone()));
+    let (is_strong, late) = (watch::Sender::new(false), watch::Sender::default());
+    let locks = locks::probe(&settings.datastores, settings.host, &metrics.fencing);
+    let guard = Guard { is_strong: is_strong.subscribe(), late: late.subscribe(), locks };
+    actix_rt::spawn(keeper::attend(keeper::Attendant {
+        run_directory: settings.run_directory.clone(),
+        word,
+        is_strong,
+        late,
+        agent: Mailbox::new(agent, metrics.mailbox("agent")),
+        metrics: metrics.clone(),
+    }));
+    (contact, guard)
+}
+
+async fn open_networks(settings: &Settings) -> Networks {
+    let way_out = match settings.guest_egress {
+        GuestEgress::Allow => true,
+        GuestEgress::LoopbackProtected => false,
+    };
+    let run_directory = settings.run_directory.clone();
+    blocking(move || Networks::open(&run_directory, way_out)).await
+}
+
+/// Without them the configured ones have to do.
+fn schedulers_heard_of(state_directory: &Path) -> Option<Schedulers> {
+    session::SCHEDULERS.load(state_directory).unwrap_or_else(|error| {
+        tracing::warn!(%error, "what the cell told of its schedulers cannot be read");
+        None
+    })
+}
+
+fn check_identity(found: &Identity, host: HostId) -> Result<(), NodeError> {
+    let expected = host.to_string();
+    if found.role == Role::Node && found.id == expected {
+        return Ok(());
+    }
+    Err(NodeError::Identity { found: found.clone(), expected })
+}
+
+/// Two nodes with one run directory would both adopt what runs.
+fn lock(run_directory: &Path) -> Result<fs::File, NodeError> {
+    let path = run_directory.join("node.lock");
+    let failed = |source| NodeError::Directory { path: path.clone(), source };
+    let file = fs::OpenOptions::new()
+        .write(true)
+        .create(true)
+        .truncate(false)
+        .open(&path)
+        .map_err(failed)?;
+    match rustix::fs::flock(&file, rustix::fs::FlockOperation::NonBlockingLockExclusive) {
+        Ok(()) => Ok(file),
+        Err(rustix::io::Errno::WOULDBLOCK) => Err(NodeError::Running(run_directory.to_owned())),
+        Err(error) => Err(failed(error.into())),
+    }
+}
+
+/// What a killed node of this host left half made or half deleted.
+async fn sweep(datastores: &ReachedReader, host: HostId) {
+    let reached: Arc<Reached> = datastores.borrow().clone();
+    blocking(move || {
+        for datastore in reached.values() {
+            let swept = images::sweep(datastore, host)
+                .and_then(|drafts| Ok((drafts, agent::sweep(datastore)?)));
+            match swept {
+                Ok((0, 0)) => {}
+                Ok((drafts, discarded)) => {
+                    tracing::info!(datastore = datastore.name, drafts, discarded, "swept");
+                }
+                Err(error) => {
+                    tracing::warn!(datastore = datastore.name, %error, "could not be swept");
+                }
+            }
+        }
+    })
+    .await;
+}
+
+/// The listener, and what schedulers are told to dial.
+fn listen(settings: &Settings) -> Result<(TcpListener, String), NodeError> {
+    let address = settings.stream_listen;
+    let failed = |source| NodeError::Streams { address, source };
+    let listener = TcpListener::bind(address).map_err(failed)?;
+    listener.set_nonblocking(true).map_err(failed)?;
+    let bound = listener.local_addr().map_err(failed)?;
+    Ok((listener, settings.stream_advertise.clone().unwrap_or_else(|| bound.to_string())))
+}
+
+async fn gather(mut gatherer: Gatherer) -> (Gatherer, Result<berth_model::HostFacts, FactsError>) {
+    blocking(move || {
+        let facts = gatherer.gather();
+        (gatherer, facts)
+    })
+    .await
+}
+
+async fn keep_gathering(
+    mut gatherer: Gatherer,
+    session: Mailbox<FactsGathered>,
+    networks: Networks,
+    mut guard: Guard,
+) {
+    let mut clock = tokio::time::interval(FACTS_PERIOD);
+    clock.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
+    let mut address = networks.address();
+    loop {
+        tokio::select! {
+            _ = clock.tick() => {}
+            // The cell has no networks until it hears of that.
+            () = networks.moved(address) => {}
+            () = guard.changed() => {}
+        }
+        address = networks.address().or(address);
+        let facts;
+        (gatherer, facts) = gather(gatherer).await;
+        match facts {
+            Ok(facts) => {
+                // A full mailbox is emptied long before the next look.
+                session.post(FactsGathered(Box::new(facts)));
+            }
+            Err(error) => tracing::error!(%error, "facts of this host cannot be gathered"),
+        }
+    }
+}
+
+/// Off the actors' threads. What panics there is a bug that must not be passed over.
+async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+    match tokio::task::spawn_blocking(work).await {
+        Ok(done) => done,
+        Err(error) => match error.try_into_panic() {
+            Ok(panic) => std::panic::resume_unwind(panic),
+            // Only a runtime that is shutting down cancels, and it drops us too.
+            Err(_) => std::future::pending().await,
+        },
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_second_node_with_one_run_directory_is_refused() {
+        let directory = tempfile::tempdir().unwrap();
+        let first = lock(directory.path()).unwrap();
+        assert!(matches!(lock(directory.path()), Err(NodeError::Running(_))));
+        drop(first);
+        lock(directory.path()).unwrap();
+    }
+
+    #[test]
+    fn a_certificate_of_another_host_or_role_is_refused() {
+        let host = HostId::from_bytes([1; 16]);
+        let check = |role, id: HostId| {
+            check_identity(&Identity::new("cell", role, id.to_string()), host).is_ok()
+        };
+        assert!(check(Role::Node, host));
+        assert!(!check(Role::Keeper, host));
+        assert!(!check(Role::Node, HostId::from_bytes([2; 16])));
+    }
+}

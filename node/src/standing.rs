@@ -1,0 +1,184 @@
+//! How this host stands when it has no leader: whether it reaches anybody else.
+//!
+//! Promises: nothing is dialled while there is a leader, nor in the first seconds without; a refusal is an answer;
+//! the host's own addresses are none; a host that has nobody to ask does not call itself isolated. Does not: act on
+//! it. The keeper writes it into the leases, and whoever leads decides.
+
+use crate::keeper::Word;
+use crate::session::Contact;
+use berth_metrics::fencing::FencingMetrics;
+use berth_model::availability::witness::Standing;
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+use std::collections::BTreeSet;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::time::Duration;
+use tokio::net::TcpStream;
+use tokio::sync::watch;
+
+/// An election takes less.
+const PATIENCE: Duration = Duration::from_secs(2);
+/// Enough for a first packet that is lost.
+const ANSWER_LIMIT: Duration = Duration::from_secs(2);
+/// Between rounds.
+const PAUSE: Duration = Duration::from_secs(1);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Reply {
+    Answer,
+    Silence,
+    /// It is this host.
+    Own,
+}
+
+/// Keeps `word` true for as long as the session runs.
+pub async fn run(
+    mut contact: watch::Receiver<Contact>,
+    word: watch::Sender<Word>,
+    metrics: FencingMetrics,
+) {
+    let stand = |standing| {
+        if word.borrow().standing != standing {
+            tracing::warn!(?standing, "this host stands otherwise");
+        }
+        word.send_modify(|word| word.standing = standing);
+        metrics.standing_is(name(standing));
+    };
+    loop {
+        let now = contact.borrow_and_update().clone();
+        let lease_seconds = now.terms.as_ref().map(|terms| terms.lease_seconds);
+        word.send_modify(|word| word.lease_seconds = lease_seconds.filter(|seconds| *seconds > 0));
+        if now.has_leader {
+            stand(Standing::Connected);
+        }
+        let search = async {
+            tokio::time::sleep(PATIENCE).await;
+            loop {
+                stand(probe(&now).await);
+                tokio::time::sleep(PAUSE).await;
+            }
+        };
+        tokio::select! {
+            changed = contact.changed() => {
+                if changed.is_err() {
+                    return;
+                }
+            }
+            () = search, if !now.has_leader => {}
+        }
+    }
+}
+
+async fn probe(contact: &Contact) -> Standing {
+    let landmarks = contact.terms.iter().flat_map(|terms| terms.landmarks.iter().cloned());
+    let schedulers = contact.schedulers.iter().map(SocketAddr::to_string);
+    let all: BTreeSet<String> = schedulers.chain(landmarks).collect();
+    let ask = |address: String| async move {
+        tokio::time::timeout(ANSWER_LIMIT, ask(&address)).await.unwrap_or(Reply::Silence)
+    };
+    let mut replies: FuturesUnordered<_> = all.into_iter().map(ask).collect();
+    let mut standing = Standing::Partitioned;
+    while let Some(reply) = replies.next().await {
+        match reply {
+            Reply::Answer => return Standing::Partitioned,
+            Reply::Silence => standing = Standing::Isolated,
+            Reply::Own => {}
+        }
+    }
+    standing
+}
+
+async fn ask(address: &str) -> Reply {
+    let Ok(found) = tokio::net::lookup_host(address).await else { return Reply::Silence };
+    let others: Vec<SocketAddr> = found.filter(|address| !is_own(*address)).collect();
+    if others.is_empty() {
+        return Reply::Own;
+    }
+    let mut dials: FuturesUnordered<_> = others.into_iter().map(TcpStream::connect).collect();
+    while let Some(dialled) = dials.next().await {
+        if dialled.err().is_none_or(|error| error.kind() == io::ErrorKind::ConnectionRefused) {
+            return Reply::Answer;
+        }
+    }
+    Reply::Silence
+}
+
+/// The kernel speaks to an address of its own from that address. Nothing is sent.
+fn is_own(address: SocketAddr) -> bool {
+    let any = match address {
+        SocketAddr::V4(_) => IpAddr::from(Ipv4Addr::UNSPECIFIED),
+        SocketAddr::V6(_) => IpAddr::from(Ipv6Addr::UNSPECIFIED),
+    };
+    let source = UdpSocket::bind((any, 0)).and_then(|socket| {
+        socket.connect(address)?;
+        socket.local_addr()
+    });
+    let ip = address.ip();
+    ip == any || ip.to_canonical().is_loopback() || source.is_ok_and(|source| source.ip() == ip)
+}
+
+const fn name(standing: Standing) -> &'static str {
+    match standing {
+        Standing::Connected | Standing::AgentDown => "connected",
+        Standing::Partitioned => "partitioned",
+        Standing::Isolated => "isolated",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::session::Terms;
+    use crate::stage::{DEADLINE, is_alone};
+    use std::process::{Command, Stdio};
+
+    fn contact(landmarks: &[&str]) -> Contact {
+        let landmarks = landmarks.iter().map(|text| (*text).to_owned()).collect();
+        let schedulers = vec![SocketAddr::from(([127, 0, 0, 1], 9))];
+        Contact {
+            terms: Some(Terms { lease_seconds: 7, landmarks }),
+            schedulers,
+            ..Contact::default()
+        }
+    }
+
+    #[actix_rt::test]
+    async fn a_host_is_isolated_when_none_but_itself_answers() {
+        if !is_alone(module_path!(), "a_host_is_isolated_when_none_but_itself_answers") {
+            return;
+        }
+        // Another host, which refuses everything, for as long as its input is open.
+        let other = "ip link add here netns $PPID type veth peer name there; \
+            ip address add 192.0.2.2/24 dev there; ip link set there up; echo; read -r _";
+        let mut other = Command::new("unshare")
+            .args(["--net", "sh", "-ec", other])
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .unwrap();
+        io::Read::read_exact(other.stdout.as_mut().unwrap(), &mut [0]).unwrap();
+        let own = "ip link set lo up; ip address add 192.0.2.1/24 dev here; ip link set here up";
+        assert!(Command::new("sh").args(["-ec", own]).status().unwrap().success());
+
+        let (own, refuses, silent) = ("192.0.2.1:9", "192.0.2.2:9", "198.51.100.1:9");
+        assert_eq!(probe(&contact(&[own])).await, Standing::Partitioned, "nobody to ask");
+        assert_eq!(probe(&contact(&[own, silent])).await, Standing::Isolated);
+        assert_eq!(probe(&contact(&[silent, refuses])).await, Standing::Partitioned);
+        other.wait().unwrap();
+    }
+
+    #[actix_rt::test]
+    async fn the_keeper_is_told_the_lease_and_whether_there_is_a_leader() {
+        let (contacts, seen) = watch::channel(contact(&[]));
+        let (word, mut words) = watch::channel(Word::default());
+        let metrics = FencingMetrics::register(&berth_metrics::Registry::new()).unwrap();
+        actix_rt::spawn(run(seen, word, metrics));
+        for standing in [Standing::Partitioned, Standing::Connected] {
+            let wanted = Word { standing, lease_seconds: Some(7) };
+            let told = tokio::time::timeout(DEADLINE, words.wait_for(|word| *word == wanted));
+            told.await.unwrap().unwrap();
+            contacts.send_modify(|contact| contact.has_leader = true);
+        }
+    }
+}

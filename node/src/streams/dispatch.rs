@@ -1,0 +1,172 @@
+//! Gives a request its slot, counts it, and hands it to the file that serves its kind.
+
+use super::exec::Execs;
+use super::{
+    Open, REQUEST_TIMEOUT, Surroundings, attach, bring, control, disk_use, errand, exec, handover,
+    images, load, logs, refuse, volumes,
+};
+use crate::agent::Visit;
+use crate::images::Form;
+use crate::output::LogsRequest;
+use berth_model::stream::{FromNode, StreamRefusal, StreamRequest};
+use berth_wire::link::Link;
+use tokio::sync::Semaphore;
+
+pub(super) async fn admit(
+    mut link: Link,
+    request: StreamRequest,
+    around: Surroundings,
+    slots: &Semaphore,
+    execs: &Execs,
+) {
+    let kind = kind(&request);
+    let Ok(_slot) = slots.try_acquire() else {
+        around.metrics.stream_refused(kind);
+        let refused = FromNode::Refused(StreamRefusal::TooMany);
+        // It is refused either way; whether it hears why depends on it.
+        let _ = tokio::time::timeout(REQUEST_TIMEOUT, link.send(&refused)).await;
+        return;
+    };
+    let _open = Open::new(around.metrics.streams_open(kind));
+    let outcome = match request {
+        StreamRequest::Attach { container, epoch, from, stdin } => {
+            attach::serve(link, &around, container, epoch, from, stdin).await
+        }
+        StreamRequest::Logs { container, datastore, epoch, follow, since, until, tail } => {
+            let request = LogsRequest { epoch, follow, since, until, tail };
+            logs::serve(link, &around, datastore, container, request, None).await
+        }
+        StreamRequest::LogsFrom { container, datastore, epoch, offset, until } => {
+            let request = LogsRequest { epoch, follow: true, since: None, until, tail: None };
+            logs::serve(link, &around, datastore, container, request, Some(offset)).await
+        }
+        StreamRequest::HandOver { .. } => {
+            refuse(link, StreamRefusal::Other("only a node hands a run over".into())).await
+        }
+        StreamRequest::LoadImages { datastore, endpoint } => {
+            load::serve(link, &around, datastore, endpoint).await
+        }
+        StreamRequest::Signal { container, epoch, signal } => {
+            control::signal(link, &around, container, epoch, signal).await
+        }
+        StreamRequest::Resize { container, epoch, rows, columns } => {
+            control::resize(link, &around, container, epoch, rows, columns).await
+        }
+        StreamRequest::Stats { container, epoch, follow } => {
+            control::stats(link, &around, container, epoch, follow).await
+        }
+        StreamRequest::AwaitFrozen { container, epoch, frozen } => {
+            control::await_frozen(link, &around, container, epoch, frozen).await
+        }
+        StreamRequest::DiskUse { datastore, containers } => {
+            disk_use::serve(link, &around, datastore, containers).await
+        }
+        StreamRequest::Health { container, epoch } => {
+            control::health(link, &around, container, epoch).await
+        }
+        StreamRequest::Errand { container, epoch, errand } => {
+            errand::serve(link, &around, container, epoch, errand).await
+        }
+        StreamRequest::HaltedErrand { container, epoch, errand } => {
+            errand::serve_halted(link, &around, container, epoch, errand).await
+        }
+        StreamRequest::Visit { container, datastore, order, errand } => {
+            let visit = Visit { container, datastore, order: *order };
+            errand::visit(link, &around, visit, errand).await
+        }
+        StreamRequest::Exec { container, exec, ask } => {
+            exec::serve(link, &around, execs, container, exec, ask).await
+        }
+        StreamRequest::SaveImages { images } => {
+            images::save(link, &around, images, Form::Unpacked).await
+        }
+        StreamRequest::PullImages(order) => images::pull(link, &around, *order).await,
+        StreamRequest::PushImage(order) => images::push(link, &around, *order).await,
+        StreamRequest::MakeImage(recipe) => images::make(link, &around, *recipe).await,
+        StreamRequest::AskRegistry { repository, wanted, credentials } => {
+            images::ask_registry(link, &around, repository, wanted, credentials).await
+        }
+        StreamRequest::CollectImages { datastore, needed } => {
+            images::collect(link, &around, datastore, needed).await
+        }
+        StreamRequest::BringImage(order) => bring::serve(link, &around, *order).await,
+        StreamRequest::SearchRegistry(order) => images::search(link, &around, order).await,
+        StreamRequest::Volumes { datastore, folder, ask } => {
+            volumes::serve(link, &around, datastore, folder, ask).await
+        }
+        StreamRequest::Backups { store, endpoint } => {
+            volumes::list_backups(link, &around, &store, endpoint).await
+        }
+        StreamRequest::NfsServer(server) => volumes::ask_nfs_server(link, server).await,
+        StreamRequest::AwaitNics { container, epoch, networks } => {
+            control::await_nics(link, &around, container, epoch, networks).await
+        }
+    };
+    if let Err(refusal) = outcome {
+        tracing::info!(kind, %refusal, "stream refused");
+        around.metrics.stream_refused(kind);
+    }
+}
+
+/// Another node, which copies an image to a datastore that this host does not reach, or sends a run.
+pub(super) async fn admit_node(
+    link: Link,
+    peer: &str,
+    request: StreamRequest,
+    around: &Surroundings,
+    slots: &Semaphore,
+    execs: &Execs,
+) {
+    let kind = kind(&request);
+    let outcome = match (request, slots.try_acquire()) {
+        (StreamRequest::SaveImages { images }, Ok(_slot)) => {
+            let _open = Open::new(around.metrics.streams_open(kind));
+            images::save(link, around, images, Form::Stored).await
+        }
+        (StreamRequest::HandOver { container, number }, Ok(_slot)) => {
+            let _open = Open::new(around.metrics.streams_open(kind));
+            handover::serve(link, around, execs, peer, container, number).await
+        }
+        (_, Err(_)) => refuse(link, StreamRefusal::TooMany).await,
+        (_, Ok(_)) => {
+            let refusal =
+                StreamRefusal::Other("a node may ask for images, or hand a run over".into());
+            refuse(link, refusal).await
+        }
+    };
+    if let Err(refusal) = outcome {
+        tracing::info!(kind, %refusal, "stream of another node refused");
+        around.metrics.stream_refused(kind);
+    }
+}
+
+/// As in `metrics::node::STREAM_KINDS`.
+pub(super) const fn kind(request: &StreamRequest) -> &'static str {
+    match request {
+        StreamRequest::Attach { .. } => "attach",
+        StreamRequest::Logs { .. } | StreamRequest::LogsFrom { .. } => "logs",
+        StreamRequest::HandOver { .. } => handover::KIND,
+        StreamRequest::LoadImages { .. } => "load",
+        StreamRequest::Signal { .. } => "signal",
+        StreamRequest::Resize { .. } => "resize",
+        StreamRequest::Stats { .. } => "stats",
+        StreamRequest::Exec { .. } => "exec",
+        StreamRequest::Errand { .. }
+        | StreamRequest::HaltedErrand { .. }
+        | StreamRequest::Visit { .. } => "errand",
+        StreamRequest::AwaitFrozen { .. } => "freeze",
+        StreamRequest::Health { .. } => "health",
+        StreamRequest::DiskUse { .. } => "disk_use",
+        StreamRequest::SaveImages { .. } => "save",
+        StreamRequest::PullImages(_) => "pull",
+        StreamRequest::PushImage(_) => "push",
+        StreamRequest::MakeImage(_) => "make",
+        StreamRequest::AskRegistry { .. } | StreamRequest::SearchRegistry(_) => "registry",
+        StreamRequest::CollectImages { .. } => "collect",
+        StreamRequest::BringImage(_) => "bring",
+        StreamRequest::Volumes { .. }
+        | StreamRequest::Backups { .. }
+        | StreamRequest::NfsServer(_) => "volumes",
+        StreamRequest::AwaitNics { .. } => "nics",
+    }
+}

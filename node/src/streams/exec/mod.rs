@@ -1,0 +1,313 @@
+//! Processes beside a container's main one, for clients: create, start, look, resize.
+//!
+//! ```text
+//!  Create ─► Created ─ Start ─► Starting ─► Running ─► Ended     kept in memory, see [`Execs`]
+//!                        └─ attached: output and stdin over this stream, at the client's pace
+//! ```
+//! Promises: the end of one is known as long as it is remembered, also when its client left before;
+//! a client that leaves ends stdin, not the process; of a run that moves, clients are told where to go on or to ask,
+//! see `moving`. Does not: survive this process: an exec of an earlier one runs on, and nobody can ask for it any more.
+
+mod moving;
+mod remembered;
+
+pub use remembered::Execs;
+
+use super::attach::give_back;
+use super::{Close, Surroundings, close, locate, refuse, send, send_link};
+use crate::agent::{Locate, Located};
+use crate::causes::with_causes;
+use crate::vm::{Exec, ExecHandle, ExecHeard, ExecStdin, VmError, VmHandle};
+use berth_model::exec::{FromExec, ToExec};
+use berth_model::guest::{ExitCause, StartFailure, Stdio};
+use berth_model::stream::{DATA_MAX, ExecRequest, FromNode, OutputStream, StreamRefusal, ToNode};
+use berth_model::{ContainerId, ExecId, ExecStanding, ExecState, Fact, HostId};
+use berth_wire::link::{Link, LinkReceiver, LinkSender};
+use berth_wire::presence::unless_gone;
+use bytes::Bytes;
+
+const SIGKILL: u8 = 9;
+
+/// An exec from its creation or one move to the next.
+#[derive(Clone, Copy)]
+struct Leg {
+    container: ContainerId,
+    exec: ExecId,
+    number: u64,
+}
+
+/// A process that is being started, or has come from another host.
+struct Started {
+    leg: Leg,
+    exec: Exec,
+    vm: VmHandle,
+    /// Whether its client wants stdout, and stderr.
+    wanted: (bool, bool),
+}
+
+pub async fn serve(
+    link: Link,
+    around: &Surroundings,
+    execs: &Execs,
+    container: ContainerId,
+    exec: ExecId,
+    ask: ExecRequest,
+) -> Result<(), StreamRefusal> {
+    execs.have_come(container).await;
+    let unknown = StreamRefusal::NoSuchExec(exec);
+    let answered = match ask {
+        ExecRequest::Create { epoch, spec } => match locate(around, container, epoch).await {
+            Ok(Located { run: Some(_), .. }) => {
+                execs.remember((container, epoch), exec, *spec).map(|()| None)
+            }
+            Ok(Located { run: None, .. }) => Err(StreamRefusal::NotHere(container)),
+            Err(refusal) => Err(refusal),
+        },
+        ExecRequest::Inspect => execs.state(exec).map(Some).ok_or(unknown),
+        ExecRequest::Resize { rows, columns } => {
+            let known = execs.resize(exec, rows, columns);
+            if let Some(Some(handle)) = &known {
+                // One that has just ended has no size.
+                let _ = handle.say(ToExec::Resize { rows, columns }).await;
+            }
+            known.map(|_| None).ok_or(unknown)
+        }
+        ExecRequest::Start { attach, size } => match begin(around, execs, exec, size).await {
+            Ok(started) => {
+                run(link, execs, started, attach).await;
+                return Ok(());
+            }
+            Err(refusal) => Err(refusal),
+        },
+        ExecRequest::Follow { attach, leg } => {
+            let Some(started) = execs.follow(exec, leg) else { return refuse(link, unknown).await };
+            run(link, execs, started, attach).await;
+            return Ok(());
+        }
+    };
+    // An end is true on any host.
+    let is_over =
+        matches!(answered, Ok(Some(ExecState { standing: ExecStanding::Ended { .. }, .. })));
+    if !is_over && let Some(to) = left_for(around, container).await {
+        close(link.split().0, Close::Moved(to, 0)).await;
+        return Ok(());
+    }
+    match answered {
+        Ok(state) => answer(link, state.map(|state| FromNode::Exec(Box::new(state)))).await,
+        Err(refusal) => return refuse(link, refusal).await,
+    }
+    Ok(())
+}
+
+async fn left_for(around: &Surroundings, container: ContainerId) -> Option<HostId> {
+    around.agent.ask(Locate(container)).await.flatten()?.run?.left_for().await
+}
+
+async fn answer(mut link: Link, answer: Option<FromNode>) {
+    for message in [Some(FromNode::Accepted), answer].into_iter().flatten() {
+        if send_link(&mut link, &message).await.is_err() {
+            return;
+        }
+    }
+    close(link.split().0, Close::End).await;
+}
+
+async fn begin(
+    around: &Surroundings,
+    execs: &Execs,
+    exec: ExecId,
+    size: Option<(u16, u16)>,
+) -> Result<Started, StreamRefusal> {
+    let (leg, epoch, spec) = execs.begin(exec, size)?;
+    let wanted = (spec.stdout, spec.stderr);
+    let begun = async {
+        let located = locate(around, leg.container, epoch).await?;
+        let vm = located.run.ok_or(StreamRefusal::NotHere(leg.container))?;
+        let start = ToExec::Start(Box::new(spec.process));
+        let keep = |handle: &ExecHandle| execs.change(leg, |one| one.handle = Some(handle.clone()));
+        let exec = vm.exec_as(Some(exec), start, keep).await.map_err(|error| {
+            if error == VmError::Moved {
+                execs.forget(leg);
+            }
+            StreamRefusal::Other(with_causes(&error))
+        })?;
+        // Needed once, and the one part that may be long.
+        execs.change(leg, |session| session.state.spec.process.environment = Vec::new());
+        Ok(Started { leg, exec, vm, wanted })
+    };
+    begun.await.inspect_err(|_| execs.ended(leg, ExitCause::Code(126).code()))
+}
+
+/// Follows a process, with its client as long as there is one.
+async fn run(mut link: Link, execs: &Execs, started: Started, attach: bool) {
+    let Started { leg, exec: Exec { handle, stdin, mut heard }, vm, wanted } = started;
+    let failure = tokio::select! {
+        failure = until_start(&mut heard) => failure,
+        // In a container that was paused meanwhile it starts when that goes on.
+        () = link.hung_up() => return leave(handle, heard, execs, leg, vm).await,
+    };
+    if let Some(failure) = failure {
+        if heard.is_cut()
+            && let Some(to) = vm.went_to().await
+        {
+            execs.forget(leg);
+            return close(link.split().0, Close::Moved(to, leg.number.saturating_add(1))).await;
+        }
+        let code = i32::from(failure.code);
+        execs.ended(leg, code);
+        answer(link, Some(FromNode::NotStarted(failure))).await;
+        return tell_end(&vm, leg, code).await;
+    }
+    // Its client may have named another size since it was asked for.
+    if let Some(Stdio::Terminal { rows, columns, .. }) =
+        execs.state(leg.exec).map(|state| state.spec.process.stdio)
+    {
+        // One that has just ended has no size.
+        let _ = handle.say(ToExec::Resize { rows, columns }).await;
+    }
+    let accepted = send_link(&mut link, &FromNode::Accepted).await;
+    let (mut sender, mut receiver) = link.split();
+    let mut code = None;
+    // Both come back only if the run has moved.
+    let pumped = match (accepted, attach) {
+        (Err(end), _) => Err(end),
+        (Ok(()), false) => Err(Close::End),
+        (Ok(()), true) => tokio::try_join!(
+            pump_output(&mut sender, &mut heard, &vm, wanted, &mut code),
+            pump_input(&mut receiver, stdin, &vm),
+        ),
+    };
+    match (pumped, code) {
+        (Ok((to, untaken)), _) => {
+            execs.forget(leg);
+            let moved = FromNode::Moved { to, offset: leg.number.saturating_add(1) };
+            let given = give_back(&mut sender, &mut receiver, moved, untaken).await;
+            close(sender, given.err().unwrap_or(Close::End)).await;
+        }
+        (Err(end), Some(code)) => {
+            execs.ended(leg, code);
+            close(sender, end).await;
+            tell_end(&vm, leg, code).await;
+        }
+        (Err(end), None) => {
+            close(sender, end).await;
+            leave(handle, heard, execs, leg, vm).await;
+        }
+    }
+}
+
+async fn tell_end(vm: &VmHandle, Leg { container, exec, .. }: Leg, code: i32) {
+    vm.tell(Fact::ExecEnded { container, exec, code }).await;
+}
+
+/// Answers why it did not start, if so.
+async fn until_start(heard: &mut ExecHeard) -> Option<StartFailure> {
+    loop {
+        match heard.next().await {
+            Some(FromExec::Started { .. }) => return None,
+            Some(FromExec::StartFailed(failure)) => return Some(failure),
+            Some(FromExec::Output { .. } | FromExec::StdinCredit { .. }) => {}
+            Some(FromExec::Exited(_)) | None => {
+                let text = "the container ended meanwhile".to_owned();
+                return Some(StartFailure { code: 128, text });
+            }
+        }
+    }
+}
+
+/// Nobody listens to it any more; how it ends is still to be known.
+async fn leave(handle: ExecHandle, mut heard: ExecHeard, execs: &Execs, leg: Leg, vm: VmHandle) {
+    execs.change(leg, |session| session.has_client = false);
+    // One that is gone needs not be left.
+    let _ = handle.say(ToExec::Leave).await;
+    let execs = execs.clone();
+    actix_rt::spawn(async move {
+        let code = until_exit(&mut heard).await;
+        if heard.is_cut() && vm.went_to().await.is_some() {
+            return execs.forget(leg);
+        }
+        execs.ended(leg, code);
+        tell_end(&vm, leg, code).await;
+    });
+}
+
+async fn until_exit(heard: &mut ExecHeard) -> i32 {
+    loop {
+        match heard.next().await {
+            Some(FromExec::StartFailed(failure)) => return i32::from(failure.code),
+            Some(FromExec::Exited(cause)) => return cause.code(),
+            Some(
+                FromExec::Started { .. } | FromExec::Output { .. } | FromExec::StdinCredit { .. },
+            ) => {}
+            None => return ExitCause::Signal(SIGKILL).code(),
+        }
+    }
+}
+
+/// Until the process has ended, and sets `code` then; or until all is sent that was heard before the run moved, and
+/// answers where to.
+async fn pump_output(
+    sender: &mut LinkSender,
+    heard: &mut ExecHeard,
+    vm: &VmHandle,
+    (stdout, stderr): (bool, bool),
+    code: &mut Option<i32>,
+) -> Result<HostId, Close> {
+    let cause = loop {
+        let (stream, data) = match heard.next().await {
+            Some(FromExec::Output { stream, bytes }) => (stream, bytes),
+            Some(FromExec::Exited(cause)) => break cause,
+            Some(
+                FromExec::Started { .. } | FromExec::StartFailed(_) | FromExec::StdinCredit { .. },
+            ) => continue,
+            None => match vm.went_to().await {
+                Some(to) => return Ok(to),
+                // Its container ended, and it with that.
+                None => break ExitCause::Signal(SIGKILL),
+            },
+        };
+        let wanted = match stream {
+            OutputStream::Stdout => stdout,
+            OutputStream::Stderr => stderr,
+        };
+        if wanted {
+            send(sender, &FromNode::Output { stream, time_ns: 0, data }).await?;
+        }
+    };
+    *code = Some(cause.code());
+    Err(Close::End)
+}
+
+/// Until the client leaves; or until the run has moved, and answers what that did not get.
+pub async fn pump_input(
+    receiver: &mut LinkReceiver,
+    mut stdin: ExecStdin,
+    vm: &VmHandle,
+) -> Result<Vec<ToNode>, Close> {
+    loop {
+        let heard = tokio::select! {
+            biased;
+            _ = vm.moved() => return Ok(Vec::new()),
+            heard = receiver.receive::<ToNode>() => heard,
+        };
+        let untaken = match heard {
+            Ok(Some(ToNode::Data(data))) if data.len() > DATA_MAX => {
+                return Err(Close::Failed("a piece of stdin is over 256 KiB".into()));
+            }
+            Ok(Some(ToNode::Data(data))) => {
+                let mut rest = Bytes::from(data);
+                let written = unless_gone(stdin.write(&mut rest), receiver.hung_up()).await;
+                written.ok_or(Close::Gone)?.err().map(|_| ToNode::Data(rest.into()))
+            }
+            Ok(Some(ToNode::Eof)) => stdin.close().await.err().map(|_| ToNode::Eof),
+            Ok(Some(ToNode::Request(_))) => return Err(Close::Failed("asked twice".into())),
+            Ok(None) | Err(_) => return Err(Close::Gone),
+        };
+        // Else it is over, and its output goes on to its end.
+        if let Some(untaken) = untaken
+            && vm.went_to().await.is_some()
+        {
+            return Ok(vec![untaken]);
+        }
+    }
+}

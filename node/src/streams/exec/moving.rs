@@ -1,0 +1,141 @@
+//! Execs that go along with their run.
+//!
+//! ```text
+//!  source:  what it has heard ─► client, Moved { to, leg }, stdin that was not taken
+//!     │ the link to the agent, and what clients know of each
+//!  target:  what it hears waits, within its credit ─► Follow { leg } ─► client
+//! ```
+//! Promises: nothing is answered of a container VM's execs while they are coming; one whose client does not come after
+//! it is left. Does not: take along more than the latest of those that do not run.
+
+use super::remembered::Session;
+use super::{Execs, Leg, Started, leave};
+use crate::streams::{SEND_TIMEOUT, Surroundings, locate};
+use crate::vm::{Exec, VmHandle};
+use berth_model::handover::MovedExec;
+use berth_model::migration::MigrationNumber;
+use berth_model::{ContainerId, ExecId, ExecStanding};
+use tokio::sync::watch;
+
+/// Of those that are only created or have ended; the guest is halted while they are sent.
+const IDLE_MAX: usize = 64;
+/// More than an agent runs at once, and those.
+const MOVED_MAX: usize = 2048;
+
+/// What the source of a migration has said of them.
+pub struct Coming {
+    execs: Execs,
+    container: ContainerId,
+    moved: Vec<MovedExec>,
+    /// From the first on.
+    awaited: Option<watch::Sender<()>>,
+}
+
+impl Execs {
+    /// Those of a run whose link was handed over, the oldest first.
+    pub async fn moving(&self, container: ContainerId) -> Vec<MovedExec> {
+        self.have_come(container).await;
+        let all = self.0.borrow();
+        let known = all.oldest_first.iter().filter_map(|exec| all.sessions.get_key_value(exec));
+        let own: Vec<_> = known.filter(|(_, session)| session.container == container).collect();
+        let epoch = own.iter().map(|(_, session)| session.epoch).max();
+        let (mut moved, mut idle) = (Vec::new(), 0);
+        for (exec, session) in own.into_iter().rev().filter(|(_, one)| Some(one.epoch) == epoch) {
+            idle += usize::from(session.is_idle());
+            if !session.is_idle() || idle <= IDLE_MAX {
+                let Session { epoch, leg, has_client, .. } = *session;
+                let (state, leg) = (session.state(), leg.saturating_add(1));
+                moved.push(MovedExec { exec: *exec, epoch, state, leg, has_client });
+            }
+        }
+        moved.reverse();
+        moved
+    }
+
+    pub fn coming(&self, container: ContainerId) -> Coming {
+        Coming { execs: self.clone(), container, moved: Vec::new(), awaited: None }
+    }
+
+    pub(super) async fn have_come(&self, container: ContainerId) {
+        let coming = self.0.borrow().coming.clone();
+        for (_, mut coming) in coming.into_iter().filter(|(of, _)| *of == container) {
+            // Nothing is ever sent.
+            let _ = coming.changed().await;
+        }
+    }
+
+    pub(super) fn follow(&self, exec: ExecId, leg: u64) -> Option<Started> {
+        self.0.borrow_mut().unfollowed.remove(&(exec, leg))
+    }
+
+    /// `exec` if the agent still has it.
+    fn take_up(&self, vm: &VmHandle, moved: MovedExec, exec: Option<Exec>) {
+        let MovedExec { epoch, mut state, has_client, .. } = moved;
+        let container = vm.settings().container;
+        let leg = Leg { container, exec: moved.exec, number: moved.leg };
+        state.standing = match (state.standing, &exec) {
+            (_, Some(_)) => ExecStanding::Starting,
+            // Its start came too late for the source, and is repeated here.
+            (ExecStanding::Created | ExecStanding::Starting, None) => ExecStanding::Created,
+            (ended @ ExecStanding::Ended { .. }, None) => ended,
+            (ExecStanding::Running { .. }, None) => return,
+        };
+        let wanted = (state.spec.stdout, state.spec.stderr);
+        let handle = exec.as_ref().map(|exec| exec.handle.clone());
+        let mut all = self.0.borrow_mut();
+        // Without room too: it runs.
+        all.make_room();
+        all.insert(
+            leg.exec,
+            Session { container, epoch, state, leg: leg.number, has_client, handle },
+        );
+        let Some(exec) = exec else { return };
+        all.unfollowed
+            .insert((leg.exec, leg.number), Started { leg, exec, vm: vm.clone(), wanted });
+        let execs = self.clone();
+        actix_rt::spawn(async move {
+            if has_client {
+                // It may be as slow as ever with what the source has for it.
+                tokio::time::sleep(SEND_TIMEOUT).await;
+            }
+            if let Some(Started { exec, vm, .. }) = execs.follow(leg.exec, leg.number) {
+                leave(exec.handle, exec.heard, &execs, leg, vm).await;
+            }
+        });
+    }
+}
+
+impl Coming {
+    pub fn note(&mut self, moved: MovedExec) {
+        if self.awaited.is_none() {
+            let (awaited, coming) = watch::channel(());
+            let mut all = self.execs.0.borrow_mut();
+            all.coming.retain(|(_, coming)| coming.has_changed().is_ok());
+            all.coming.push((self.container, coming));
+            self.awaited = Some(awaited);
+        }
+        if self.moved.len() < MOVED_MAX {
+            self.moved.push(moved);
+        }
+    }
+
+    /// Once the source has said all. They are this node's if the run has come by this migration.
+    pub async fn take_up(self, around: &Surroundings, number: MigrationNumber) {
+        let Coming { execs, container, moved, awaited: _until_the_end } = self;
+        let Some(epoch) = moved.first().map(|first| first.epoch) else { return };
+        let located = locate(around, container, epoch).await;
+        let Some(vm) = located.ok().and_then(|located| located.run) else { return };
+        let Some(mut arrivals) = vm.arrivals(number).await else { return };
+        tracing::info!(%container, %number, running = arrivals.len(), "execs have come along");
+        {
+            // Of an earlier stay here.
+            let all = &mut *execs.0.borrow_mut();
+            all.sessions.retain(|_, session| session.container != container);
+            all.oldest_first.retain(|exec| all.sessions.contains_key(exec));
+        }
+        for moved in moved {
+            let exec = arrivals.remove(&moved.exec);
+            execs.take_up(&vm, moved, exec);
+        }
+    }
+}

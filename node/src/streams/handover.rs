@@ -1,0 +1,155 @@
+//! The link between the two nodes of a migration: the source dials, and both pass on what their runs say.
+//!
+//! Promises: a target takes a machine only from the host that its order names, for that migration, and once; a source
+//! asks again while its target has not heard of the order. Execs, which only streams know, are put in and taken out on
+//! the way. Does not: understand the rest.
+
+use super::bring::{self, connect};
+use super::exec::Execs;
+use super::{Open, PATIENCE, Surroundings, refuse, send_link};
+use crate::causes::with_causes;
+use crate::vm::migration::{Conduit, Passage, Side};
+use berth_model::ContainerId;
+use berth_model::handover::{Handover, MovedExec};
+use berth_model::migration::{MigrationNumber, MigrationOrder};
+use berth_model::stream::{FromNode, StreamRefusal, StreamRequest};
+use berth_wire::link::Link;
+use std::time::Duration;
+use tokio::time::Instant;
+
+pub const KIND: &str = "migration";
+/// Between attempts to reach a target, and for how long one may not be reached.
+const RETRY: Duration = Duration::from_millis(250);
+const UNREACHED_LIMIT: Duration = Duration::from_secs(5);
+/// For last words to get through.
+const LINGER: Duration = Duration::from_secs(5);
+
+/// Dials for each run that is sent, as long as the node runs.
+pub async fn dial_all(around: Surroundings, execs: Execs) {
+    loop {
+        let is_sent = |passage: &Passage| passage.part.side == Side::Source;
+        let Passage { container, part, conduit } = around.passages.take(is_sent).await;
+        let (around, execs) = (around.clone(), execs.clone());
+        actix_rt::spawn(async move {
+            let _open = Open::new(around.metrics.streams_open(KIND));
+            let dialled = tokio::select! {
+                () = conduit.sender.closed() => return,
+                dialled = dial(&around, container, &part.order) => dialled,
+            };
+            match dialled {
+                Ok(link) => pass_on(link, conduit, execs.moving(container), drop).await,
+                Err(reason) => conduit.give_up(&format!("the target is not reached: {reason}")),
+            }
+        });
+    }
+}
+
+/// `peer` is who the other node's certificate says it is.
+pub async fn serve(
+    mut link: Link,
+    around: &Surroundings,
+    execs: &Execs,
+    peer: &str,
+    container: ContainerId,
+    number: MigrationNumber,
+) -> Result<(), StreamRefusal> {
+    let is_awaited = |passage: &Passage| {
+        let order = &passage.part.order;
+        (passage.part.side, passage.container, order.number) == (Side::Target, container, number)
+            && order.from.to_string() == peer
+    };
+    let Ok(passage) = tokio::time::timeout(PATIENCE, around.passages.take(is_awaited)).await else {
+        return refuse(link, StreamRefusal::NotHere(container)).await;
+    };
+    if send_link(&mut link, &FromNode::Accepted).await.is_ok() {
+        if let Some(image) = &passage.part.order.copies.image {
+            let brought = tokio::select! {
+                () = passage.conduit.sender.closed() => Ok(()),
+                brought = bring::for_migration(around, image) => brought,
+            };
+            // The run tells the source.
+            if let Err(reason) = brought {
+                drop(passage.conduit.sender.send(Handover::GivenUp(reason)).await);
+            }
+        }
+        let mut coming = execs.coming(container);
+        let none = std::future::ready(Vec::new());
+        pass_on(link, passage.conduit, none, |moved| coming.note(moved)).await;
+        coming.take_up(around, number).await;
+    }
+    Ok(())
+}
+
+async fn dial(
+    around: &Surroundings,
+    container: ContainerId,
+    order: &MigrationOrder,
+) -> Result<Link, String> {
+    let mut until = Instant::now() + UNREACHED_LIMIT;
+    loop {
+        let asked = async {
+            let request = StreamRequest::HandOver { container, number: order.number };
+            let mut link = connect(around, order.to, &order.address, request).await?;
+            let answer = link.receive::<FromNode>().await.map_err(|error| with_causes(&error))?;
+            Ok::<_, String>((link, answer.ok_or("it closed the connection")?))
+        };
+        match asked.await {
+            Ok((link, FromNode::Accepted)) => return Ok(link),
+            Ok((_, FromNode::Refused(StreamRefusal::NotHere(_) | StreamRefusal::TooMany))) => {
+                until = Instant::now() + UNREACHED_LIMIT;
+            }
+            Ok((_, FromNode::Refused(refusal))) => return Err(refusal.to_string()),
+            Ok(_) => return Err("it answered what does not belong there".to_owned()),
+            Err(reason) if Instant::now() >= until => return Err(reason),
+            Err(_) => {}
+        }
+        tokio::time::sleep(RETRY).await;
+    }
+}
+
+/// Until both have said all. The execs that are `going` are asked for once their run is halted.
+async fn pass_on(
+    link: Link,
+    conduit: Conduit,
+    going: impl Future<Output = Vec<MovedExec>>,
+    mut coming: impl FnMut(MovedExec),
+) {
+    let (mut sender, mut receiver) = link.split();
+    let Conduit { sender: to_run, receiver: mut from_run } = conduit;
+    let out = async move {
+        let mut going = Some(going);
+        while let Some(said) = from_run.recv().await {
+            let execs = match going.take_if(|_| matches!(said, Handover::Whole { .. })) {
+                Some(going) => going.await,
+                None => Vec::new(),
+            };
+            for said in execs.into_iter().map(Box::new).map(Handover::Exec).chain([said]) {
+                if sender.send(&said).await.is_err() {
+                    return;
+                }
+            }
+        }
+        // The other hears the end either way.
+        let _ = sender.close().await;
+    };
+    let back = async {
+        let reason = loop {
+            match receiver.receive::<Handover>().await {
+                Ok(Some(Handover::Exec(moved))) => coming(*moved),
+                // Read to its end though nobody listens, or a reset might take last words along.
+                Ok(Some(heard)) => drop(to_run.send(heard).await),
+                Ok(None) => break "the other host closed the link".to_owned(),
+                Err(error) => break format!("the link between the hosts: {}", with_causes(&error)),
+            }
+        };
+        drop(to_run.send(Handover::GivenUp(reason)).await);
+    };
+    let lingered = async {
+        to_run.closed().await;
+        tokio::time::sleep(LINGER).await;
+    };
+    tokio::select! {
+        _ = async { tokio::join!(out, back) } => {}
+        () = lingered => {}
+    }
+}

@@ -1,0 +1,113 @@
+//! Takes connections, and finds out who is there and what it asks.
+
+use super::dispatch::{admit, admit_node, kind};
+use super::exec::Execs;
+use super::{PATIENCE, REQUEST_TIMEOUT, Surroundings, handover, hello, refuse};
+use crate::causes::with_causes;
+use berth_model::stream::{FromNode, MESSAGE_MAX, StreamRefusal, StreamRequest, ToNode};
+use berth_wire::identity::{Identity, Role};
+use berth_wire::link::{Link, LinkError};
+use berth_wire::presence::Presence;
+use berth_wire::strangers::Strangers;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::{Semaphore, watch};
+
+/// Peers that have not said what they want.
+const UNKNOWN_MAX: usize = 1024;
+
+/// Serves as long as this thread's runtime lives. The listener does not block; the streams are tasks
+/// of the same thread, and what they share stays on it.
+pub async fn serve(listener: std::net::TcpListener, around: Surroundings) {
+    if let Err(error) = actix_rt::spawn(accept(listener, around)).await {
+        tracing::error!(%error, "streams are served no longer");
+    }
+}
+
+async fn accept(listener: std::net::TcpListener, around: Surroundings) {
+    let listener = match TcpListener::from_std(listener) {
+        Ok(listener) => listener,
+        Err(error) => {
+            tracing::error!(%error, "streams cannot be served");
+            return;
+        }
+    };
+    let strangers = Strangers::new(UNKNOWN_MAX);
+    let slots = Arc::new(Semaphore::new(around.limit));
+    let execs = Execs::default();
+    actix_rt::spawn(handover::dial_all(around.clone(), execs.clone()));
+    loop {
+        let (tcp, peer) = match listener.accept().await {
+            Ok(accepted) => accepted,
+            Err(error) => {
+                tracing::warn!(%error, "no stream can be accepted");
+                tokio::time::sleep(Duration::from_millis(100)).await;
+                continue;
+            }
+        };
+        let Some(stranger) = strangers.enter(peer.ip()) else {
+            tracing::warn!(%peer, "too many connections at once, this one is closed");
+            continue;
+        };
+        let (around, slots, execs) = (around.clone(), slots.clone(), execs.clone());
+        actix_rt::spawn(async move {
+            let asked = ask(tcp, &around).await;
+            drop(stranger);
+            match asked {
+                Ok(Some((link, peer, request))) if peer.role == Role::Node => {
+                    admit_node(link, &peer.id, request, &around, &slots, &execs).await;
+                }
+                Ok(Some((link, _, request))) => {
+                    admit(link, request, around, &slots, &execs).await;
+                }
+                Ok(None) => {}
+                Err(error) => {
+                    tracing::warn!(%peer, error = with_causes(&error), "stream did not open");
+                }
+            }
+        });
+    }
+}
+
+/// Who is it, and what does it want? `None` if it left without asking, or may not ask.
+async fn ask(
+    tcp: TcpStream,
+    around: &Surroundings,
+) -> Result<Option<(Link, Identity, StreamRequest)>, LinkError> {
+    let presence = Presence::of(&tcp);
+    let (mut link, peer) = around.tls.accept(tcp, &[Role::Scheduler, Role::Node]).await?;
+    link.watch(presence);
+    link.set_limit(MESSAGE_MAX);
+    link.hello(&hello()).await?;
+    let request = tokio::time::timeout(REQUEST_TIMEOUT, link.receive::<ToNode>())
+        .await
+        .map_err(|_| LinkError::TimedOut("request"))??;
+    match request {
+        None => Ok(None),
+        Some(ToNode::Request(request)) => {
+            if peer.role == Role::Scheduler && !is_known(&around.schedulers, &peer.id).await {
+                tracing::warn!(replica = peer.id, "the cell has no such scheduler");
+                around.metrics.stream_refused(kind(&request));
+                // Logged and counted.
+                let _ = refuse(link, StreamRefusal::UnknownScheduler(peer.id)).await;
+                return Ok(None);
+            }
+            Ok(Some((link, peer, request)))
+        }
+        Some(ToNode::Data(_) | ToNode::Eof) => {
+            let refusal = StreamRefusal::Other("the first message of a stream asks".into());
+            link.send(&FromNode::Refused(refusal)).await?;
+            Ok(None)
+        }
+    }
+}
+
+/// Whether the cell has this scheduler. The certificate of one that was removed is good for years.
+async fn is_known(schedulers: &watch::Receiver<BTreeSet<u64>>, id: &str) -> bool {
+    let Ok(replica) = id.parse::<u64>() else { return false };
+    let mut schedulers = schedulers.clone();
+    let told = schedulers.wait_for(|schedulers| schedulers.contains(&replica));
+    tokio::time::timeout(PATIENCE, told).await.is_ok_and(|told| told.is_ok())
+}

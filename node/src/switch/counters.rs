@@ -1,0 +1,78 @@
+//! What the switch counts of frames.
+//!
+//! Promises: counting one takes no lock. Does not: name what is counted, see
+//! [`berth_metrics::node`].
+
+use super::fabric::Lost;
+use berth_metrics::node::{SWITCH_LOSSES, SWITCH_WAYS};
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+type Counts = BTreeMap<&'static str, AtomicU64>;
+
+pub struct Counters {
+    frames: Counts,
+    dropped: Counts,
+}
+
+impl Counters {
+    pub fn new() -> Counters {
+        let none = |labels: &[&'static str]| {
+            labels.iter().map(|label| (*label, AtomicU64::new(0))).collect()
+        };
+        Counters { frames: none(&SWITCH_WAYS), dropped: none(&SWITCH_LOSSES) }
+    }
+
+    /// `way` is one of [`SWITCH_WAYS`].
+    pub fn passed(&self, way: &str) {
+        add_one(&self.frames, way);
+    }
+
+    pub fn dropped(&self, lost: Lost) {
+        add_one(&self.dropped, lost.name());
+    }
+
+    /// By [`SWITCH_WAYS`], and by [`SWITCH_LOSSES`].
+    pub fn read(&self) -> [BTreeMap<String, u64>; 2] {
+        [&self.frames, &self.dropped].map(|counts| {
+            let read = |(label, count): (&&str, &AtomicU64)| {
+                ((*label).to_owned(), count.load(Ordering::Relaxed))
+            };
+            counts.iter().map(read).collect()
+        })
+    }
+}
+
+fn add_one(counts: &Counts, label: &str) {
+    if let Some(count) = counts.get(label) {
+        count.fetch_add(1, Ordering::Relaxed);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_loss_and_way_is_counted_under_its_name() {
+        let counters = Counters::new();
+        let losses = [
+            Lost::Unplugged,
+            Lost::Tag,
+            Lost::Malformed,
+            Lost::Mac,
+            Lost::Address,
+            Lost::Receiver,
+            Lost::TooMany,
+            Lost::Trust,
+            Lost::Fragment,
+            Lost::Full,
+            Lost::Refused,
+        ];
+        losses.into_iter().for_each(|lost| counters.dropped(lost));
+        SWITCH_WAYS.iter().for_each(|way| counters.passed(way));
+        let [frames, dropped] = counters.read();
+        assert_eq!((frames.len(), dropped.len()), (SWITCH_WAYS.len(), losses.len()));
+        assert!(frames.values().chain(dropped.values()).all(|count| *count == 1));
+    }
+}

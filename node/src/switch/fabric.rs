@@ -1,0 +1,451 @@
+//! All decisions about frames: who may send one, and whom it reaches.
+//!
+//! Promises: a frame comes out only on the network that it came in on, only at whom it is for, and only if its
+//! sender has the MAC and the address that it claims. Nothing is learned from frames: what is known of a
+//! network is in its state. Does not: touch a socket or a clock, see [`super::wires`]; nor hold
+//! anybody to a trust level, see [`sieve`].
+
+mod frames;
+mod gates;
+mod heads;
+mod neighbours;
+pub mod rate;
+pub mod sieve;
+
+pub use frames::{framed, packet, slot, tagged};
+pub use gates::Gate;
+
+use super::state::{Cable, NetworkState};
+use berth_model::NetworkId;
+use berth_model::network::{GATEWAY_MAC, Network, Nic, SwitchAddress};
+use smoltcp::wire::{EthernetFrame, EthernetProtocol};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+
+/// A state of the networks, and what is derived from it.
+pub struct Fabric {
+    state: Arc<NetworkState>,
+    own: Option<SwitchAddress>,
+    ends: BTreeMap<(NetworkId, Ipv4Addr), End>,
+    /// Who has which MAC.
+    addresses: BTreeMap<(NetworkId, [u8; 6]), Ipv4Addr>,
+    /// Whom a broadcast reaches: NICs here, and other hosts.
+    members: BTreeMap<NetworkId, BTreeSet<Way>>,
+    /// Who is here on the building's networks, by these and by MACs.
+    beside: BTreeMap<String, BTreeMap<[u8; 6], (NetworkId, Way)>>,
+    /// Of NICs here, by their cables and slots.
+    gates: BTreeMap<String, BTreeMap<u8, Gate>>,
+    /// See [`Fabric::machine`]; `None` where two could be meant.
+    speakers: BTreeMap<(u32, u8, [u8; 6]), Option<String>>,
+}
+
+struct End {
+    way: Way,
+    mac: [u8; 6],
+}
+
+/// A frame that may pass.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Passage {
+    pub network: NetworkId,
+    /// Has no tag.
+    pub frame: Vec<u8>,
+    pub ways: Vec<Way>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Way {
+    Cable {
+        word: String,
+        slot: u8,
+    },
+    Host(SwitchAddress),
+    /// IPv4, to this host's gateway.
+    Gateway,
+    /// To whoever sent the frame: an answer to ARP, tagged as the NIC wants it.
+    Back(Vec<u8>),
+    /// To a network of the building, by its name in configurations.
+    Uplink(String),
+}
+
+/// Why a frame goes nowhere.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Lost {
+    /// The cable is none of the state.
+    Unplugged,
+    /// No NIC of the cable has the frame's tag.
+    Tag,
+    Malformed,
+    /// The sender claims a MAC that is not its own.
+    Mac,
+    /// The sender claims an address that is not its own.
+    Address,
+    /// Nobody is there who takes it.
+    Receiver,
+    /// More to all than one cable may send; said by [`super::wires::Wires`], which has a clock.
+    TooMany,
+    /// The trust level of the NIC that sent it, or of the one that it is for.
+    Trust,
+    /// A part of a datagram whose other parts did not come, or one too many.
+    Fragment,
+    /// The machine takes no more now.
+    Full,
+    /// The machine is another user's, and this process may not send to it.
+    Refused,
+}
+
+impl Fabric {
+    /// `own` is where other hosts reach this one.
+    pub fn new(state: Arc<NetworkState>, own: Option<SwitchAddress>) -> Fabric {
+        let mut ends = BTreeMap::new();
+        let mut members: BTreeMap<NetworkId, BTreeSet<Way>> = BTreeMap::new();
+        // Who is on this host has a cable here, or is not there yet.
+        let elsewhere = |at: &SwitchAddress| Some(*at) != own;
+        for target in state.directory.ports.values().filter(|target| elsewhere(&target.at)) {
+            let end = End { way: Way::Host(target.at), mac: target.mac };
+            ends.insert((target.network, target.address), end);
+        }
+        let known = &state.directory.networks;
+        // Those on the building's networks are reached there, not by their hosts.
+        let is_ours = |id: &NetworkId| known.get(id).is_none_or(|network| network.outer.is_none());
+        let neighbours = state.directory.neighbours.iter();
+        let neighbours = neighbours.filter(|((id, _), each)| elsewhere(&each.at) && is_ours(id));
+        for (&(network, address), neighbour) in neighbours {
+            let way = Way::Host(neighbour.at);
+            members.entry(network).or_default().insert(way.clone());
+            ends.insert((network, address), End { way, mac: neighbour.mac });
+        }
+        let (mut gates, mut speakers) = (BTreeMap::new(), BTreeMap::new());
+        let mut beside: BTreeMap<String, BTreeMap<_, _>> = BTreeMap::new();
+        for (word, cable) in &state.cables {
+            let its_gates = Gate::all(cable, |nic| network_of(&state, nic));
+            let number = home(&state, cable).map_or(0, |network| network.number);
+            for nic in &cable.nics {
+                let way = Way::Cable { word: word.clone(), slot: nic.slot };
+                if let Some(uplink) = its_gates.get(&nic.slot).and_then(|it| it.uplink.clone()) {
+                    let there = (nic.network, way.clone());
+                    beside.entry(uplink).or_default().insert(nic.mac, there);
+                }
+                let speaker = speakers.entry((number, nic.slot, nic.mac));
+                speaker.and_modify(|other| *other = None).or_insert_with(|| Some(word.clone()));
+                members.entry(nic.network).or_default().insert(way.clone());
+                // One that waits for its address has none.
+                if !nic.address.is_unspecified() {
+                    ends.insert((nic.network, nic.address), End { way, mac: nic.mac });
+                }
+            }
+            gates.insert(word.clone(), its_gates);
+        }
+        let addresses =
+            ends.iter().map(|(&(network, address), end)| ((network, end.mac), address)).collect();
+        Fabric { state, own, ends, addresses, members, beside, gates, speakers }
+    }
+
+    pub fn state(&self) -> &Arc<NetworkState> {
+        &self.state
+    }
+
+    /// Where other hosts reach this one.
+    pub fn own(&self) -> Option<SwitchAddress> {
+        self.own
+    }
+
+    /// Whether other hosts reach this one there.
+    pub fn is_own(&self, at: &SwitchAddress) -> bool {
+        self.own.as_ref() == Some(at)
+    }
+
+    /// All other hosts that this one speaks with: those of its cluster, for each serves the ports of all, and those
+    /// that have something of the same networks.
+    pub fn hosts(&self) -> BTreeSet<SwitchAddress> {
+        let directory = &self.state.directory;
+        let neighbours = directory.neighbours.values().map(|neighbour| neighbour.at);
+        let others = directory.hosts.values().copied().chain(neighbours);
+        others.filter(|at| Some(*at) != self.own).collect()
+    }
+
+    /// What becomes of a frame that a machine sent.
+    pub fn forward_from_cable(&self, cable: &str, mut frame: Vec<u8>) -> Result<Passage, Lost> {
+        let nics = &self.state.cables.get(cable).ok_or(Lost::Unplugged)?.nics;
+        let tag = frames::untag(&mut frame)?;
+        let nic = nics.iter().find(|nic| u16::from(nic.slot) == tag).ok_or(Lost::Tag)?;
+        let head = EthernetFrame::new_checked(frame.as_slice()).map_err(|_| Lost::Malformed)?;
+        if head.src_addr().0 != nic.mac {
+            return Err(Lost::Mac);
+        }
+        let network = self.network_of(nic);
+        if let Some(outer) = network.and_then(|network| network.outer.as_ref()) {
+            let ways = self.to_building(nic, &outer.uplink, &head)?;
+            return passage(nic.network, frame, ways);
+        }
+        let sender = match head.ethertype() {
+            EthernetProtocol::Arp => {
+                let answer = self.resolve(nic, head.payload())?;
+                return passage(nic.network, frame, vec![Way::Back(answer)]);
+            }
+            EthernetProtocol::Ipv4 => frames::source(head.payload())?,
+            EthernetProtocol::Ipv6 => {
+                let network = network.ok_or(Lost::Receiver)?;
+                if neighbours::is_discovery(head.payload()) {
+                    let mac_of = |wanted| self.mac_of(nic, wanted);
+                    let answer = neighbours::answer6(nic, network, head.payload(), mac_of)?;
+                    return passage(nic.network, frame, vec![Way::Back(answer)]);
+                }
+                if is_group(head.dst_addr().0) {
+                    return Err(Lost::Receiver);
+                }
+                neighbours::source6(network, head.payload())?
+            }
+            EthernetProtocol::Unknown(_) => return Err(Lost::Receiver),
+        };
+        if sender != nic.address {
+            return Err(Lost::Address);
+        }
+        let mut ways = if head.dst_addr().0 == GATEWAY_MAC {
+            vec![Way::Gateway]
+        } else {
+            self.receivers(nic.network, head.dst_addr().0)
+        };
+        ways.retain(|way| !way.is_to(cable, nic.slot));
+        passage(nic.network, frame, ways)
+    }
+
+    /// On a network of the building a NIC speaks with whoever is there: here without a way around,
+    /// else by the uplink. There machines answer for their addresses themselves.
+    fn to_building(
+        &self,
+        nic: &Nic,
+        uplink: &str,
+        head: &EthernetFrame<&[u8]>,
+    ) -> Result<Vec<Way>, Lost> {
+        match head.ethertype() {
+            EthernetProtocol::Arp => {
+                frames::said(nic, head.payload())?;
+            }
+            EthernetProtocol::Ipv4 => {
+                if frames::source(head.payload())? != nic.address {
+                    return Err(Lost::Address);
+                }
+            }
+            EthernetProtocol::Ipv6 | EthernetProtocol::Unknown(_) => return Err(Lost::Receiver),
+        }
+        let to = head.dst_addr().0;
+        let here = self.beside.get(uplink);
+        let outward = || Way::Uplink(uplink.to_owned());
+        if is_group(to) {
+            let others = here.into_iter().flatten().filter(|(mac, _)| **mac != nic.mac);
+            return Ok(others.map(|(_, (_, way))| way.clone()).chain([outward()]).collect());
+        }
+        if to == GATEWAY_MAC || to == nic.mac {
+            return Err(Lost::Receiver);
+        }
+        let here = here.and_then(|here| here.get(&to));
+        Ok(vec![here.map_or_else(outward, |(_, way)| way.clone())])
+    }
+
+    /// What becomes of a frame that another host sent; `network` is the first half of its id. It never goes on
+    /// to a third host.
+    pub fn forward_from_host(
+        &self,
+        host: &SwitchAddress,
+        network: [u8; 16],
+        frame: Vec<u8>,
+    ) -> Result<Passage, Lost> {
+        let network = self.network(network).ok_or(Lost::Receiver)?;
+        let known = self.state.directory.networks.get(&network);
+        if known.is_some_and(|known| known.outer.is_some()) {
+            return Err(Lost::Receiver);
+        }
+        let head = EthernetFrame::new_checked(frame.as_slice()).map_err(|_| Lost::Malformed)?;
+        // What gateways pass on has the address of whoever said it.
+        let source = match head.ethertype() {
+            EthernetProtocol::Ipv4 => Some(frames::source(head.payload())?),
+            EthernetProtocol::Ipv6 if head.src_addr().0 == GATEWAY_MAC => None,
+            EthernetProtocol::Ipv6 => {
+                Some(neighbours::source6(known.ok_or(Lost::Receiver)?, head.payload())?)
+            }
+            EthernetProtocol::Arp | EthernetProtocol::Unknown(_) => return Err(Lost::Receiver),
+        };
+        let (from, to) = (head.src_addr().0, head.dst_addr().0);
+        let mut ways = if from == GATEWAY_MAC {
+            self.receivers(network, to)
+        } else {
+            let address = *self.addresses.get(&(network, from)).ok_or(Lost::Mac)?;
+            let sender = self.ends.get(&(network, address)).ok_or(Lost::Mac)?;
+            if sender.way != Way::Host(*host) {
+                return Err(Lost::Mac);
+            }
+            if source != Some(address) {
+                return Err(Lost::Address);
+            }
+            if to == GATEWAY_MAC { vec![Way::Gateway] } else { self.receivers(network, to) }
+        };
+        ways.retain(|way| !matches!(way, Way::Host(_)));
+        passage(network, frame, ways)
+    }
+
+    /// What becomes of a frame that came from a network of the building: it reaches NICs here that
+    /// are on it, and nobody else.
+    pub fn forward_from_uplink(&self, uplink: &str, mut frame: Vec<u8>) -> Result<Passage, Lost> {
+        if frames::untag(&mut frame)? != 0 {
+            return Err(Lost::Tag);
+        }
+        let head = EthernetFrame::new_checked(frame.as_slice()).map_err(|_| Lost::Malformed)?;
+        let (from, to) = (head.src_addr().0, head.dst_addr().0);
+        // Our gateways are none of the building, and NICs take their word for anything.
+        if from == GATEWAY_MAC {
+            return Err(Lost::Mac);
+        }
+        match head.ethertype() {
+            EthernetProtocol::Arp | EthernetProtocol::Ipv4 => {}
+            EthernetProtocol::Ipv6 | EthernetProtocol::Unknown(_) => return Err(Lost::Receiver),
+        }
+        let here = self.beside.get(uplink).into_iter().flatten();
+        let there = here.filter(|(mac, _)| is_group(to) || **mac == to);
+        let (mut network, mut ways) = (None, Vec::new());
+        for (_, (id, way)) in there {
+            network = network.or(Some(*id));
+            ways.push(way.clone());
+        }
+        passage(network.ok_or(Lost::Receiver)?, frame, ways)
+    }
+
+    /// What another host's gateway says of a network that has somebody here, if the frame is such a
+    /// note.
+    pub fn note<'a>(
+        &self,
+        kind: u16,
+        network: [u8; 16],
+        frame: &'a [u8],
+    ) -> Option<(NetworkId, &'a [u8])> {
+        let note = frames::said_as(kind.into(), GATEWAY_MAC, frame)?;
+        Some((self.network(network)?, note))
+    }
+
+    /// What is enforced at a NIC here.
+    pub fn gate(&self, cable: &str, slot: u8) -> Option<&Gate> {
+        self.gates.get(cable)?.get(&slot)
+    }
+
+    /// Which guest of a network sent an IP packet.
+    pub fn sender(&self, network: NetworkId, packet: &[u8]) -> Result<Ipv4Addr, Lost> {
+        if packet.first().is_none_or(|first| first >> 4 != 6) {
+            return frames::source(packet);
+        }
+        let network = self.state.directory.networks.get(&network).ok_or(Lost::Receiver)?;
+        neighbours::source6(network, packet)
+    }
+
+    /// The machine with this NIC among those that are at home on network `number`.
+    pub fn machine(&self, number: u32, slot: u8, mac: [u8; 6]) -> Option<&str> {
+        self.speakers.get(&(number, slot, mac))?.as_deref()
+    }
+
+    /// The network of the least slot of a cable. So machines of two tenants never share a home.
+    pub fn home<'a>(&'a self, cable: &'a Cable) -> Option<&'a Network> {
+        home(&self.state, cable)
+    }
+
+    /// As the directory has it, or as the order of the machine had it before the directory came.
+    pub fn network_of<'a>(&'a self, nic: &'a Nic) -> Option<&'a Network> {
+        network_of(&self.state, nic)
+    }
+
+    /// Whoever has `to`, and its MAC: NICs of cables here, told or not, then neighbours, then targets of ports.
+    pub fn way_to(&self, network: NetworkId, to: Ipv4Addr) -> Option<(Way, [u8; 6])> {
+        self.ends.get(&(network, to)).map(|end| (end.way.clone(), end.mac))
+    }
+
+    /// By MAC: one, or all for a group's.
+    fn receivers(&self, network: NetworkId, to: [u8; 6]) -> Vec<Way> {
+        if is_group(to) {
+            return self.members.get(&network).into_iter().flatten().cloned().collect();
+        }
+        let address = self.addresses.get(&(network, to));
+        let end = address.and_then(|address| self.ends.get(&(network, *address)));
+        end.map(|end| end.way.clone()).into_iter().collect()
+    }
+
+    /// The answer to a NIC's ARP.
+    fn resolve(&self, nic: &Nic, packet: &[u8]) -> Result<Vec<u8>, Lost> {
+        let wanted = frames::asked(nic, packet)?;
+        let mac = self.mac_of(nic, wanted).ok_or(Lost::Receiver)?;
+        Ok(frames::answer(nic, wanted, mac))
+    }
+
+    /// Of whoever has the address on the NIC's network.
+    fn mac_of(&self, nic: &Nic, wanted: Ipv4Addr) -> Option<[u8; 6]> {
+        if self.network_of(nic).is_some_and(|network| network.gateway == wanted) {
+            return Some(GATEWAY_MAC);
+        }
+        self.ends.get(&(nic.network, wanted)).map(|end| end.mac)
+    }
+
+    /// The network that has somebody here or elsewhere, by the first half of its id.
+    fn network(&self, half: [u8; 16]) -> Option<NetworkId> {
+        let mut first = [0; 32];
+        first[..16].copy_from_slice(&half);
+        let from = (NetworkId::from_bytes(first), Ipv4Addr::UNSPECIFIED);
+        let ((network, _), _) = self.ends.range(from..).next()?;
+        network.as_bytes().starts_with(&half).then_some(*network)
+    }
+}
+
+impl Way {
+    fn is_to(&self, cable: &str, nic: u8) -> bool {
+        matches!(self, Way::Cable { word, slot } if word == cable && *slot == nic)
+    }
+}
+
+impl Passage {
+    /// It goes to all who are on the network.
+    pub fn is_for_all(&self) -> bool {
+        let answered = self.ways.iter().any(|way| matches!(way, Way::Back(_)));
+        !answered && self.frame.first_chunk::<6>().is_some_and(|to| is_group(*to))
+    }
+
+    /// The gateway of a host sent it.
+    pub fn is_of_gateway(&self) -> bool {
+        self.frame.get(6..12) == Some(GATEWAY_MAC.as_slice())
+    }
+}
+
+impl Lost {
+    /// As metrics call it: one of [`berth_metrics::node::SWITCH_LOSSES`].
+    pub fn name(self) -> &'static str {
+        match self {
+            Lost::Unplugged => "unplugged",
+            Lost::Tag => "tag",
+            Lost::Malformed => "malformed",
+            Lost::Mac => "mac",
+            Lost::Address => "address",
+            Lost::Receiver => "receiver",
+            Lost::TooMany => "too_many",
+            Lost::Trust => "trust",
+            Lost::Fragment => "fragment",
+            Lost::Full => "full",
+            Lost::Refused => "refused",
+        }
+    }
+}
+
+fn network_of<'a>(state: &'a NetworkState, nic: &'a Nic) -> Option<&'a Network> {
+    state.directory.networks.get(&nic.network).or(nic.found.as_deref())
+}
+
+fn home<'a>(state: &'a NetworkState, cable: &'a Cable) -> Option<&'a Network> {
+    network_of(state, cable.nics.iter().min_by_key(|nic| nic.slot)?)
+}
+
+fn passage(network: NetworkId, frame: Vec<u8>, ways: Vec<Way>) -> Result<Passage, Lost> {
+    if ways.is_empty() { Err(Lost::Receiver) } else { Ok(Passage { network, frame, ways }) }
+}
+
+/// Broadcast and multicast.
+fn is_group(mac: [u8; 6]) -> bool {
+    mac[0] & 1 == 1
+}
+
+#[cfg(test)]
+pub mod tests;

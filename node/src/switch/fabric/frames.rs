@@ -1,0 +1,138 @@
+//! Ethernet frames: tags, heads, and the addresses of what is in them.
+
+use super::Lost;
+use berth_model::network::Nic;
+use smoltcp::wire::{
+    ArpOperation, ArpPacket, ArpRepr, ETHERNET_HEADER_LEN, EthernetAddress, EthernetFrame,
+    EthernetProtocol, Ipv4Packet, Ipv6Packet,
+};
+use std::net::Ipv4Addr;
+
+/// Where the type of a frame stands, or its tag.
+const KIND: usize = 12;
+/// The type of frames with an 802.1Q tag, which has two more bytes.
+const TAGGED: [u8; 2] = [0x81, 0x00];
+const TAG_BYTES: usize = 4;
+
+/// Takes the tag out of a frame; 0 for one that has none.
+pub fn untag(frame: &mut Vec<u8>) -> Result<u16, Lost> {
+    if frame.get(KIND..KIND + 2) != Some(TAGGED.as_slice()) {
+        return Ok(0);
+    }
+    let Some(&[high, low]) = frame.get(KIND + 2..KIND + TAG_BYTES) else {
+        return Err(Lost::Malformed);
+    };
+    frame.drain(KIND..KIND + TAG_BYTES);
+    // The other bits are priorities.
+    match u16::from_be_bytes([high, low]) & 0x0fff {
+        0 => Err(Lost::Tag),
+        tag => Ok(tag),
+    }
+}
+
+/// The NIC that a machine's frame is of, which its tag says; 0 for one that has none.
+pub fn slot(frame: &[u8]) -> u8 {
+    match frame.get(KIND..KIND + TAG_BYTES) {
+        Some(&[first, second, _, slot]) if [first, second] == TAGGED => slot,
+        Some(_) | None => 0,
+    }
+}
+
+/// A frame as it goes to the NIC `slot` of a cable.
+pub fn tagged(frame: &[u8], slot: u8) -> Vec<u8> {
+    let Some((addresses, rest)) = frame.split_at_checked(KIND).filter(|_| slot != 0) else {
+        return frame.to_vec();
+    };
+    [addresses, &TAGGED, &[0, slot], rest].concat()
+}
+
+/// A frame around an IP packet.
+pub fn framed(packet: &[u8], from: [u8; 6], to: [u8; 6]) -> Vec<u8> {
+    let is_ipv6 = packet.first().is_some_and(|first| first >> 4 == 6);
+    let kind = if is_ipv6 { EthernetProtocol::Ipv6 } else { EthernetProtocol::Ipv4 };
+    let mut bytes = vec![0; ETHERNET_HEADER_LEN + packet.len()];
+    let mut frame = EthernetFrame::new_unchecked(bytes.as_mut_slice());
+    frame.set_src_addr(EthernetAddress(from));
+    frame.set_dst_addr(EthernetAddress(to));
+    frame.set_ethertype(kind);
+    frame.payload_mut().copy_from_slice(packet);
+    bytes
+}
+
+/// The IP packet in a frame, without what fills up short frames.
+pub fn packet(frame: &[u8]) -> Option<&[u8]> {
+    let frame = EthernetFrame::new_checked(frame).ok()?;
+    let payload = frame.payload();
+    let length = match frame.ethertype() {
+        EthernetProtocol::Ipv4 => usize::from(Ipv4Packet::new_checked(payload).ok()?.total_len()),
+        EthernetProtocol::Ipv6 => Ipv6Packet::new_checked(payload).ok()?.total_len(),
+        EthernetProtocol::Arp | EthernetProtocol::Unknown(_) => return None,
+    };
+    payload.get(..length)
+}
+
+/// What is behind the head of a frame from `from`, if that is of this type.
+pub fn said_as(kind: EthernetProtocol, from: [u8; 6], frame: &[u8]) -> Option<&[u8]> {
+    let frame = EthernetFrame::new_checked(frame).ok()?;
+    let is_such = frame.ethertype() == kind && frame.src_addr().0 == from;
+    is_such.then(|| frame.payload())
+}
+
+/// Who sent an IPv4 packet.
+pub fn source(packet: &[u8]) -> Result<Ipv4Addr, Lost> {
+    match Ipv4Packet::new_checked(packet) {
+        Ok(packet) if packet.version() == 4 && packet.header_len() >= 20 => Ok(packet.src_addr()),
+        Ok(_) | Err(_) => Err(Lost::Malformed),
+    }
+}
+
+/// Whose MAC a NIC asks for by ARP.
+pub fn asked(nic: &Nic, packet: &[u8]) -> Result<Ipv4Addr, Lost> {
+    match said(nic, packet)? {
+        (ArpOperation::Request, wanted) if wanted != nic.address => Ok(wanted),
+        (ArpOperation::Request | ArpOperation::Reply | ArpOperation::Unknown(_), _) => {
+            Err(Lost::Receiver)
+        }
+    }
+}
+
+/// What a NIC says by ARP, and to whom. It speaks for itself, or it is not heard.
+pub fn said(nic: &Nic, packet: &[u8]) -> Result<(ArpOperation, Ipv4Addr), Lost> {
+    let packet = ArpPacket::new_checked(packet).map_err(|_| Lost::Malformed)?;
+    let Ok(ArpRepr::EthernetIpv4 {
+        operation,
+        source_hardware_addr,
+        source_protocol_addr,
+        target_protocol_addr,
+        ..
+    }) = ArpRepr::parse(&packet)
+    else {
+        return Err(Lost::Malformed);
+    };
+    if source_hardware_addr.0 != nic.mac {
+        return Err(Lost::Mac);
+    }
+    // Also a probe, which comes from 0.0.0.0: nobody else has its address, and no answer says so.
+    if source_protocol_addr != nic.address {
+        return Err(Lost::Address);
+    }
+    Ok((operation, target_protocol_addr))
+}
+
+/// The answer to a NIC's question: `address` has `mac`.
+pub fn answer(nic: &Nic, address: Ipv4Addr, mac: [u8; 6]) -> Vec<u8> {
+    let said = ArpRepr::EthernetIpv4 {
+        operation: ArpOperation::Reply,
+        source_hardware_addr: EthernetAddress(mac),
+        source_protocol_addr: address,
+        target_hardware_addr: EthernetAddress(nic.mac),
+        target_protocol_addr: nic.address,
+    };
+    let mut bytes = vec![0; ETHERNET_HEADER_LEN + said.buffer_len()];
+    let mut frame = EthernetFrame::new_unchecked(bytes.as_mut_slice());
+    frame.set_src_addr(EthernetAddress(mac));
+    frame.set_dst_addr(EthernetAddress(nic.mac));
+    frame.set_ethertype(EthernetProtocol::Arp);
+    said.emit(&mut ArpPacket::new_unchecked(frame.payload_mut()));
+    tagged(&bytes, nic.slot)
+}

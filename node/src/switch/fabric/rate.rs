@@ -1,0 +1,92 @@
+//! How long a NIC's next frame has to wait, so that it sends or gets no more than it may. Pure:
+//! time comes in.
+//!
+//! The algorithm is the generic cell rate algorithm of ATM: one time says all, that at which what
+//! was sent would be through at the given rate.
+//!
+//! Promises: nothing is lost here. Does not: wait.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// So much of its time a NIC may be ahead: more than timers are late.
+const AHEAD: Duration = Duration::from_millis(20);
+
+pub struct Bucket {
+    /// A second.
+    bytes: u64,
+    through: Duration,
+}
+
+/// Those of a cable's NICs, one way.
+#[derive(Default)]
+pub struct Buckets(BTreeMap<u8, Bucket>);
+
+impl Bucket {
+    /// `bytes` a second; 0 is no limit.
+    pub fn new(bytes: u64) -> Bucket {
+        Bucket { bytes, through: Duration::ZERO }
+    }
+
+    /// Counts a frame, and says how long to wait before the next.
+    pub fn pause(&mut self, length: usize, now: Duration) -> Duration {
+        if self.bytes == 0 {
+            return Duration::ZERO;
+        }
+        let length = u64::try_from(length).unwrap_or(u64::MAX);
+        let takes = Duration::from_nanos(length.saturating_mul(1_000_000_000) / self.bytes);
+        self.through = self.through.max(now).saturating_add(takes);
+        self.through.saturating_sub(now + AHEAD)
+    }
+}
+
+impl Buckets {
+    /// The same for the NIC `slot`, which has `bytes` a second from now on.
+    pub fn pause(&mut self, slot: u8, bytes: u64, length: usize, now: Duration) -> Duration {
+        if bytes == 0 {
+            self.0.remove(&slot);
+            return Duration::ZERO;
+        }
+        let bucket = self.0.entry(slot).or_insert_with(|| Bucket::new(bytes));
+        if bucket.bytes != bytes {
+            *bucket = Bucket::new(bytes);
+        }
+        bucket.pause(length, now)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// How long it takes to send so much, if each pause is kept and is `late` too long.
+    fn sending(mut bucket: Bucket, frames: u32, late: Duration) -> Duration {
+        let mut now = Duration::from_secs(7);
+        for _ in 0..frames {
+            let pause = bucket.pause(1000, now);
+            now += if pause.is_zero() { pause } else { pause + late };
+        }
+        now - Duration::from_secs(7)
+    }
+
+    #[test]
+    fn a_nic_sends_as_much_as_it_may_also_if_timers_are_late() {
+        for late in [0, 1, 10].map(Duration::from_millis) {
+            // A megabyte at a megabyte a second.
+            let took = sending(Bucket::new(1_000_000), 1000, late);
+            let expected = Duration::from_secs(1) - AHEAD;
+            assert!((expected..=expected + late).contains(&took), "{took:?}");
+        }
+        assert_eq!(sending(Bucket::new(0), 1000, Duration::ZERO), Duration::ZERO);
+    }
+
+    #[test]
+    fn each_nic_has_its_own_and_a_new_limit_counts_at_once() {
+        let mut buckets = Buckets::default();
+        let now = Duration::from_secs(1);
+        assert_eq!(buckets.pause(0, 1000, 1000, now), Duration::from_secs(1) - AHEAD);
+        assert_eq!(buckets.pause(1, 0, 1000, now), Duration::ZERO);
+        assert_eq!(buckets.pause(1, 100_000, 1000, now), Duration::ZERO);
+        assert_eq!(buckets.pause(0, 2000, 1000, now), Duration::from_millis(500) - AHEAD);
+    }
+}

@@ -1,0 +1,164 @@
+//! Trust levels: which frames may leave a NIC, and which may reach it. Pure: time comes in.
+//!
+//! | | begins with the outside | with others | others begin with it | the outside does |
+//! |---|---|---|---|---|
+//! | closed | | | | |
+//! | outbound | yes | | | |
+//! | peers | | yes | yes | |
+//! | published | yes | yes | at published ports | at published ports |
+//! | open | yes | yes | yes | yes |
+//!
+//! What a connection's first packet is may not be taken for an answer; by UDP an answer is what
+//! comes from where the guest spoke to in the last minute. The gateway's names are for all levels
+//! but closed.
+//!
+//! Promises: answers always pass. Does not: keep connections; it tells them by their packets.
+
+#[cfg(test)]
+mod rows;
+
+#[cfg(test)]
+pub use rows::ROWS;
+
+use super::gates::{Gate, Whence};
+use super::heads::{End, Head, Kind};
+use berth_model::network::GATEWAY_MAC;
+use berth_model::{NetworkId, Protocol, Trust};
+use smoltcp::wire::{ETHERNET_HEADER_LEN, EthernetFrame, EthernetProtocol};
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv4Addr};
+use std::time::Duration;
+
+/// For so long an answer by UDP may be on its way.
+const ANSWER: Duration = Duration::from_secs(60);
+/// With so many ends a NIC speaks at once by UDP and is answered.
+const SPOKEN_MAX: usize = 16_384;
+const DNS_PORT: u16 = 53;
+/// The ports of a DHCP server and of its client.
+const DHCP_ANSWER: (Protocol, u16, u16) = (Protocol::Udp, 67, 68);
+
+/// What guests spoke with by UDP.
+#[derive(Default)]
+pub struct Sieve {
+    spoken: BTreeMap<(NetworkId, Ipv4Addr), BTreeMap<Talk, Duration>>,
+    swept: Duration,
+}
+
+/// The other's address and port, and the guest's port as the other sees it.
+type Talk = (IpAddr, u16, u16);
+
+impl Sieve {
+    /// Whether a NIC may send this frame, which has no tag. An answer of a port that has another
+    /// number outside gets that.
+    pub fn leaves(&mut self, gate: &Gate, frame: &mut [u8], now: Duration) -> bool {
+        if gate.trust == Trust::Closed {
+            return false;
+        }
+        let by_gateway = frame.get(..6) == Some(GATEWAY_MAC.as_slice());
+        let Some(packet) = packet(frame) else { return true };
+        let Some(head) = Head::read(packet) else { return false };
+        if head.kind == Kind::Discovery {
+            return true;
+        }
+        let may = match (gate.trust, gate.whence(head.to, by_gateway)) {
+            (Trust::Closed, _)
+            | (Trust::Outbound, Whence::Peer)
+            | (Trust::Peers, Whence::Outside) => false,
+            // Published ports are there, too, and those are of the outside.
+            (Trust::Peers, Whence::Gateway) => match head.kind {
+                Kind::Ports { to, .. } => to == DNS_PORT,
+                Kind::Ping | Kind::Notice | Kind::Discovery | Kind::Rest => true,
+                Kind::Other => false,
+            },
+            (Trust::Outbound, Whence::Gateway | Whence::Outside)
+            | (Trust::Peers, Whence::Peer)
+            | (Trust::Published | Trust::Open, _) => true,
+        };
+        let Kind::Ports { protocol, from, to, .. } = head.kind else { return may };
+        let mut seen_from = from;
+        if let Some(door) = gate.door_of(protocol, from) {
+            head.renumber(packet, End::From, door);
+            seen_from = door;
+        }
+        if may && protocol == Protocol::Udp && gate.trust != Trust::Open {
+            self.know(gate, (head.to, to, seen_from), now);
+        }
+        may
+    }
+
+    /// Whether a frame, without a tag, may reach a NIC. One for a published port that has another
+    /// number in the container gets that.
+    pub fn enters(&mut self, gate: &Gate, frame: &mut [u8], now: Duration) -> bool {
+        let by_gateway = frame.get(6..12) == Some(GATEWAY_MAC.as_slice());
+        let Some(packet) = packet(frame) else { return true };
+        let Some(head) = Head::read(packet) else { return false };
+        let may_begin = match gate.trust {
+            Trust::Closed => return false,
+            Trust::Outbound => false,
+            Trust::Peers => gate.whence(head.from, by_gateway) == Whence::Peer,
+            Trust::Published => match head.kind {
+                Kind::Ports { protocol, to, .. } => gate.doors.contains_key(&(protocol, to)),
+                Kind::Ping | Kind::Notice | Kind::Discovery | Kind::Rest | Kind::Other => false,
+            },
+            Trust::Open => true,
+        };
+        let Kind::Ports { protocol, from, to, call } = head.kind else {
+            return match head.kind {
+                Kind::Ping | Kind::Other => may_begin,
+                Kind::Ports { .. } | Kind::Notice | Kind::Discovery | Kind::Rest => true,
+            };
+        };
+        // Whoever is asked to renew an address may be another than has lent it.
+        if gate.lent && (protocol, from, to) == DHCP_ANSWER {
+            return true;
+        }
+        let begins = match protocol {
+            Protocol::Tcp => call,
+            Protocol::Udp => !may_begin && !self.knows(gate, (head.from, from, to), now),
+        };
+        if begins && !may_begin {
+            return false;
+        }
+        if !gate.renumbers() {
+            return true;
+        }
+        match gate.doors.get(&(protocol, to)) {
+            Some(port) => head.renumber(packet, End::To, *port),
+            // Its answers would come from the door: it is none itself.
+            None if call && gate.door_of(protocol, to).is_some() => return false,
+            None => {}
+        }
+        true
+    }
+
+    fn know(&mut self, gate: &Gate, talk: Talk, now: Duration) {
+        if now >= self.swept + ANSWER {
+            self.swept = now;
+            self.spoken.retain(|_, talks| {
+                talks.retain(|_, until| *until > now);
+                !talks.is_empty()
+            });
+        }
+        let talks = self.spoken.entry(gate.nic).or_default();
+        if talks.len() < SPOKEN_MAX || talks.contains_key(&talk) {
+            talks.insert(talk, now + ANSWER);
+        }
+    }
+
+    fn knows(&self, gate: &Gate, talk: Talk, now: Duration) -> bool {
+        let until = self.spoken.get(&gate.nic).and_then(|talks| talks.get(&talk));
+        until.is_some_and(|until| *until > now)
+    }
+}
+
+/// What is in a frame, if trust levels say anything of it.
+fn packet(frame: &mut [u8]) -> Option<&mut [u8]> {
+    let kind = EthernetFrame::new_checked(&*frame).ok()?.ethertype();
+    match kind {
+        EthernetProtocol::Ipv4 | EthernetProtocol::Ipv6 => frame.get_mut(ETHERNET_HEADER_LEN..),
+        EthernetProtocol::Arp | EthernetProtocol::Unknown(_) => None,
+    }
+}
+
+#[cfg(test)]
+mod tests;

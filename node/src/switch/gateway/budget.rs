@@ -1,0 +1,180 @@
+//! What the conversations of one machine may cost this process, so that others have theirs.
+//!
+//! Promises: buffers that are full at all ends, and packets that nobody looks at, take so much
+//! memory of one machine and no more; the host keeps open files for its listeners. Does not: refuse
+//! for as long as there is memory: connections get smaller buffers instead, and are slower.
+
+use super::packets::Kind;
+use berth_model::NetworkId;
+use rustix::process::{Resource, getrlimit};
+use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+/// For the buffers of one machine's conversations.
+const BUFFERS_MAX: usize = 64 << 20;
+/// For its packets that wait to be looked at.
+const WAITING_MAX: usize = 8 << 20;
+/// What a conversation costs without buffers.
+const EACH: usize = 4 << 10;
+/// Where the system sets no limit to open files.
+const FILES_MAX: u64 = 1 << 20;
+
+pub struct Budget {
+    accounts: Mutex<BTreeMap<Payer, Weak<Account>>>,
+    /// Each conversation may need one.
+    files: Arc<Semaphore>,
+    files_each: usize,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Payer {
+    /// A machine here, by the word of its cable.
+    Cable(String),
+    /// One of another host, to which a published port leads.
+    Elsewhere(NetworkId, Ipv4Addr),
+}
+
+/// What a machine has left.
+pub struct Account {
+    buffers: Arc<Semaphore>,
+    waiting: Arc<Semaphore>,
+    files: Arc<Semaphore>,
+    files_of_all: Arc<Semaphore>,
+}
+
+/// Given back when it is dropped.
+pub type Share = OwnedSemaphorePermit;
+
+/// What one conversation has.
+pub struct Room {
+    /// Bytes that the guest said and the far end has not taken yet.
+    pub from_guest: usize,
+    pub to_guest: usize,
+    _shares: [Share; 3],
+}
+
+impl Budget {
+    /// For as many files as this process may have open.
+    pub fn new() -> Budget {
+        Budget::with_files(getrlimit(Resource::Nofile).current.unwrap_or(FILES_MAX))
+    }
+
+    fn with_files(open: u64) -> Budget {
+        // A quarter is for listeners, questions about names, and cables.
+        let files = usize::try_from(open.min(FILES_MAX) / 4 * 3).unwrap_or_default();
+        let accounts = Mutex::default();
+        Budget { accounts, files: Arc::new(Semaphore::new(files)), files_each: files / 4 }
+    }
+
+    pub fn account(&self, payer: Payer) -> Arc<Account> {
+        let mut accounts = self.lock();
+        if let Some(known) = accounts.get(&payer).and_then(Weak::upgrade) {
+            return known;
+        }
+        let account = Arc::new(Account {
+            buffers: Arc::new(Semaphore::new(BUFFERS_MAX)),
+            waiting: Arc::new(Semaphore::new(WAITING_MAX)),
+            files: Arc::new(Semaphore::new(self.files_each)),
+            files_of_all: Arc::clone(&self.files),
+        });
+        accounts.insert(payer, Arc::downgrade(&account));
+        account
+    }
+
+    /// Forgets who has nothing open.
+    pub fn sweep(&self) {
+        self.lock().retain(|_, account| account.strong_count() > 0);
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<Payer, Weak<Account>>> {
+        self.accounts.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Account {
+    /// For one more conversation; `None` if there is nothing left.
+    pub fn open(&self, kind: Kind) -> Option<Room> {
+        let (from_guest, to_guest) = match kind {
+            Kind::Tcp => buffers(self.buffers.available_permits()),
+            Kind::Udp | Kind::Echo => (0, 0),
+        };
+        let shares = [
+            take(&self.buffers, EACH + from_guest + to_guest)?,
+            take(&self.files, 1)?,
+            take(&self.files_of_all, 1)?,
+        ];
+        Some(Room { from_guest, to_guest, _shares: shares })
+    }
+
+    /// For a packet that waits.
+    pub fn hold(&self, length: usize) -> Option<Share> {
+        take(&self.waiting, length)
+    }
+}
+
+/// Of one connection, where `left` bytes are. What goes to a guest may all be under way at once,
+/// and a cable holds few frames: so that is less.
+fn buffers(left: usize) -> (usize, usize) {
+    if left > BUFFERS_MAX / 2 {
+        (256 << 10, 64 << 10)
+    } else if left > BUFFERS_MAX / 4 {
+        (16 << 10, 16 << 10)
+    } else {
+        (4 << 10, 4 << 10)
+    }
+}
+
+fn take(from: &Arc<Semaphore>, count: usize) -> Option<Share> {
+    Arc::clone(from).try_acquire_many_owned(u32::try_from(count).ok()?).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn payer(word: &str) -> Payer {
+        Payer::Cable(word.to_owned())
+    }
+
+    #[test]
+    fn a_machine_has_many_connections_and_not_more_memory_than_its_own() {
+        let budget = Budget::with_files(FILES_MAX);
+        let greedy = budget.account(payer("greedy"));
+        let rooms: Vec<Room> = std::iter::from_fn(|| greedy.open(Kind::Tcp)).collect();
+        assert!(rooms.len() > 1024, "{}", rooms.len());
+        let bytes: usize = rooms.iter().map(|room| room.from_guest + room.to_guest).sum();
+        assert!(bytes <= BUFFERS_MAX, "{bytes}");
+        assert!(rooms[0].from_guest > rooms[1024].from_guest);
+        let rest: Vec<Room> = std::iter::from_fn(|| greedy.open(Kind::Udp)).collect();
+        assert!(budget.account(payer("greedy")).open(Kind::Udp).is_none());
+        assert!(budget.account(payer("other")).open(Kind::Tcp).is_some());
+        drop((rooms, rest));
+        assert_eq!(greedy.open(Kind::Tcp).unwrap().from_guest, 256 << 10);
+    }
+
+    #[test]
+    fn files_are_left_for_others_and_for_listeners() {
+        let budget = Budget::with_files(1024);
+        let machines = ["a", "b", "c", "d", "e"].map(|word| budget.account(payer(word)));
+        let open = |account: &Arc<Account>| -> Vec<Room> {
+            std::iter::from_fn(|| account.open(Kind::Udp)).collect()
+        };
+        let rooms = machines.each_ref().map(open);
+        assert_eq!(rooms.map(|rooms| rooms.len()), [192, 192, 192, 192, 0]);
+    }
+
+    #[test]
+    fn packets_that_wait_are_counted_until_somebody_looks() {
+        let budget = Budget::with_files(1024);
+        let account = budget.account(payer("a"));
+        let held: Vec<Share> = std::iter::from_fn(|| account.hold(1400)).collect();
+        assert_eq!(held.len(), WAITING_MAX / 1400);
+        drop(held);
+        assert!(account.hold(1400).is_some());
+        drop(account);
+        budget.sweep();
+        assert!(budget.lock().is_empty());
+    }
+}

@@ -1,0 +1,64 @@
+//! Pings: those to the gateway are answered, those to the outside go on by a socket of the host.
+//!
+//! Does not: need privileges. Where `net.ipv4.ping_group_range` lets nobody ping, pings to the
+//! outside are lost.
+
+use super::flows::Conversation;
+use super::packets::{self, Flow};
+use super::udp;
+use rustix::net::{AddressFamily, SocketFlags, SocketType, ipproto, socket_with};
+use smoltcp::wire::{Icmpv4Packet, Icmpv6Packet, IpProtocol};
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use tokio::net::UdpSocket;
+
+/// Types of questions and answers, of IPv4 and of IPv6.
+const TYPES: [u8; 4] = [8, 0, 128, 129];
+/// Type, code, checksum, identifier and number.
+const HEAD: usize = 8;
+
+/// The gateway's own answer.
+pub fn answer(flow: &Flow, packet: &[u8]) -> Option<Vec<u8>> {
+    reply(flow, packets::content(packet)?)
+}
+
+pub async fn serve(conversation: Conversation) {
+    if let Ok(socket) = connect(conversation.flow.remote.ip()).await {
+        udp::exchange(conversation, &socket, packets::content, reply).await;
+    }
+}
+
+/// The kernel gives such a socket an identifier of its own, and only answers to that.
+async fn connect(remote: IpAddr) -> io::Result<UdpSocket> {
+    let (family, protocol) = match remote {
+        IpAddr::V4(_) => (AddressFamily::INET, ipproto::ICMP),
+        IpAddr::V6(_) => (AddressFamily::INET6, ipproto::ICMPV6),
+    };
+    let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
+    let socket = socket_with(family, SocketType::DGRAM, flags, Some(protocol))?;
+    let socket = UdpSocket::from_std(socket.into())?;
+    socket.connect(SocketAddr::new(remote, 0)).await?;
+    Ok(socket)
+}
+
+/// The answer with the guest's identifier, made of a question or an answer.
+fn reply(flow: &Flow, message: &[u8]) -> Option<Vec<u8>> {
+    if message.len() < HEAD || !TYPES.contains(&message[0]) {
+        return None;
+    }
+    let (protocol, answer) = match flow.remote.ip() {
+        IpAddr::V4(_) => (IpProtocol::Icmp, 0),
+        IpAddr::V6(_) => (IpProtocol::Icmpv6, 129),
+    };
+    packets::packet(flow, protocol, message.len(), |room| {
+        room.copy_from_slice(message);
+        room[..2].copy_from_slice(&[answer, 0]);
+        room[4..6].copy_from_slice(&flow.guest.port().to_be_bytes());
+        match (flow.remote.ip(), flow.guest.ip()) {
+            (IpAddr::V6(from), IpAddr::V6(to)) => {
+                Icmpv6Packet::new_unchecked(room).fill_checksum(&from, &to);
+            }
+            _ => Icmpv4Packet::new_unchecked(room).fill_checksum(),
+        }
+    })
+}

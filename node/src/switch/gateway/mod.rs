@@ -1,0 +1,225 @@
+//! The gateway of every network on this host: what guests say to the outside, and what the outside
+//! says to them.
+//!
+//! ```text
+//!  a guest's packet ─► somebody has its flow?       ─► tcp, udp, echo, published
+//!                 └─► another host's gateway waits? ─► passages ─► that host
+//!                 └─► it begins something           ─► rules: names, a published port, the outside, or no
+//! ```
+//! Promises: needs no privileges, and no other host; a guest that does not drain what it asked for
+//! holds up only that, and costs no more than its share; what a guest has open goes on where it
+//! moves to another host. Does not: translate addresses of packets; it ends conversations and goes
+//! on with sockets of its own.
+
+mod budget;
+mod echo;
+mod flows;
+mod fragments;
+mod notes;
+mod own;
+mod packets;
+mod passages;
+mod pktinfo;
+mod published;
+mod reach;
+mod rules;
+mod tcp;
+mod udp;
+
+pub use notes::NOTE;
+pub use own::has as is_own;
+pub use published::PublishOptions;
+pub use reach::{Place, Reach};
+
+use super::fabric::Fabric;
+use super::names::Names;
+use super::wires::Wires;
+use berth_model::NetworkId;
+use berth_model::network::{PortTarget, SwitchAddress};
+use flows::Flows;
+use fragments::Fragments;
+use packets::{Flow, Kind};
+use passages::Passages;
+use published::Published;
+use rules::{Answer, Rules};
+use std::collections::BTreeMap;
+use std::sync::{Arc, PoisonError, RwLock};
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// Gateways of other hosts say within this time that a connection is theirs: they ask after silent
+/// ones more often.
+const RECALL: Duration = Duration::from_secs(20);
+
+pub struct Gateway {
+    flows: Arc<Flows>,
+    fragments: Fragments,
+    names: Arc<Names>,
+    passages: Passages,
+    published: Published,
+    known: RwLock<Known>,
+    /// Guests may go out to it: only in tests, which have their outside there.
+    loopback: bool,
+}
+
+/// What it goes by.
+struct Known {
+    rules: Rules,
+    /// Since when the cables of machines are here. One may have been on another host before.
+    plugged: BTreeMap<String, Instant>,
+}
+
+/// Where a guest's packet comes from.
+pub enum Origin {
+    /// The word of the machine's cable.
+    Cable(String),
+    /// A gateway there passes it on.
+    Host,
+}
+
+/// Who is at the other end of what a guest began.
+enum Far {
+    Outside,
+    Published(PortTarget),
+    Names(Questions),
+}
+
+/// What one container VM asks about names.
+struct Questions {
+    names: Arc<Names>,
+    wires: Arc<Wires>,
+    cable: String,
+}
+
+impl Gateway {
+    pub fn new(wires: Arc<Wires>, names: Arc<Names>, publishing: PublishOptions) -> Arc<Gateway> {
+        Gateway::with(wires, names, publishing, false)
+    }
+
+    fn with(
+        wires: Arc<Wires>,
+        names: Arc<Names>,
+        publishing: PublishOptions,
+        loopback: bool,
+    ) -> Arc<Gateway> {
+        let rules = Rules::new(&wires.fabric(), loopback);
+        let known = RwLock::new(Known { rules, plugged: BTreeMap::new() });
+        let flows = Flows::new(wires);
+        let published = Published::new(Arc::clone(&flows), publishing);
+        let (fragments, passages) = (Fragments::default(), Passages::default());
+        Arc::new(Gateway { flows, fragments, names, passages, published, known, loopback })
+    }
+
+    /// The state is another: listeners of published ports follow it, and what guests had open that
+    /// are gone ends. Hosts that have some of them from now on are told what is open here.
+    pub fn follow(&self, fabric: &Fabric) {
+        self.learn(fabric);
+        self.fragments.follow(fabric);
+        for ((host, network), flows) in self.flows.follow(fabric) {
+            self.tell(&host, network, &flows);
+        }
+        self.published.follow(fabric);
+    }
+
+    fn learn(&self, fabric: &Fabric) {
+        let (rules, now) = (Rules::new(fabric, self.loopback), Instant::now());
+        let mut known = self.known.write().unwrap_or_else(PoisonError::into_inner);
+        let cables = fabric.state().cables.keys();
+        let since = |word: &String| known.plugged.get(word).copied().unwrap_or(now);
+        let plugged = cables.map(|word| (word.clone(), since(word))).collect();
+        *known = Known { rules, plugged };
+    }
+
+    /// Takes a guest's packet. Never waits.
+    pub fn take(&self, origin: Origin, network: NetworkId, packet: &[u8]) {
+        let packet = match self.fragments.join(network, packet) {
+            Ok(Some(packet)) => packet,
+            Ok(None) => return,
+            Err(lost) => return self.flows.wires().lose(lost),
+        };
+        let packet = packet.as_ref();
+        let Some(flow) = Flow::sent(network, packet) else { return };
+        if self.flows.hand(&flow, packet) {
+            return;
+        }
+        match origin {
+            Origin::Cable(cable) => match self.passages.host(&flow) {
+                Some(host) => self.pass(&host, network, packet),
+                None => self.begin(cable, flow, packet),
+            },
+            // This gateway began it, and knows it no longer.
+            Origin::Host => self.refuse(&flow, packet),
+        }
+    }
+
+    /// `host`'s gateway sent this packet to a guest here: answers to it go back there, also if the
+    /// client was served here before.
+    pub fn passes(&self, host: &SwitchAddress, network: NetworkId, packet: &[u8]) {
+        if let Some(flow) = Flow::received(network, packet) {
+            self.flows.leave(&flow);
+            self.passages.know(flow, host);
+        }
+    }
+
+    fn pass(&self, host: &SwitchAddress, network: NetworkId, packet: &[u8]) {
+        let wires = self.flows.wires();
+        if let Err(lost) = fragments::cut(packet, |part| wires.to_gateway(host, network, part)) {
+            wires.lose(lost);
+        }
+    }
+
+    fn begin(&self, cable: String, flow: Flow, packet: &[u8]) {
+        let known = self.known.read().unwrap_or_else(PoisonError::into_inner);
+        if flow.kind == Kind::Tcp && !packets::is_call(packet) {
+            // It began before this switch did, or before the machine came here. If it is another
+            // gateway's, that one will say so.
+            if known.plugged.get(&cable).is_some_and(|since| since.elapsed() > RECALL) {
+                drop(known);
+                self.refuse(&flow, packet);
+            }
+            return;
+        }
+        let answer = known.rules.answer(&cable, &flow, own::has);
+        drop(known);
+        let far = match answer {
+            Answer::Outside => Far::Outside,
+            Answer::Published(target) => Far::Published(target),
+            Answer::Names => {
+                let (names, wires) = (Arc::clone(&self.names), Arc::clone(self.flows.wires()));
+                Far::Names(Questions { names, wires, cable })
+            }
+            Answer::Pong => {
+                if let Some(pong) = echo::answer(&flow, packet) {
+                    self.flows.say(&flow, &pong);
+                }
+                return;
+            }
+            Answer::Refused => return self.refuse(&flow, packet),
+        };
+        let Some(conversation) = self.flows.open(flow) else { return self.refuse(&flow, packet) };
+        self.flows.hand(&flow, packet);
+        match flow.kind {
+            Kind::Tcp => actix_rt::spawn(tcp::serve(conversation, far)),
+            Kind::Udp => actix_rt::spawn(udp::serve(conversation, far)),
+            Kind::Echo => actix_rt::spawn(echo::serve(conversation)),
+        };
+    }
+
+    /// TCP is reset; of all else nothing is heard.
+    fn refuse(&self, flow: &Flow, packet: &[u8]) {
+        if flow.kind == Kind::Tcp {
+            tcp::refuse(self.flows.wires(), flow, packet.to_vec());
+        }
+    }
+}
+
+impl Questions {
+    /// `stream`: by TCP.
+    async fn ask(&self, query: &[u8], stream: bool) -> Option<Vec<u8>> {
+        let fabric = self.wires.fabric();
+        self.names.answer(fabric.state(), &self.cable, query, stream).await
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,185 @@
+//! Packets of guests: who speaks to whom, and datagrams for them.
+//!
+//! Promises: what is read here has ends that a socket can have. Does not: put parts together, see
+//! [`super::fragments`].
+
+use berth_model::NetworkId;
+use serde::{Deserialize, Serialize};
+use smoltcp::phy::ChecksumCapabilities;
+use smoltcp::wire::{
+    Icmpv4Message, Icmpv4Packet, Icmpv6Message, Icmpv6Packet, IpAddress, IpProtocol, Ipv4Packet,
+    Ipv4Repr, Ipv6Packet, Ipv6Repr, TcpPacket, UDP_HEADER_LEN, UdpPacket, UdpRepr,
+};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+
+/// Whatever the length of a packet says, it is at most this.
+pub const PACKET_MAX: usize = 0xffff;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Kind {
+    Tcp,
+    Udp,
+    /// Pings.
+    Echo,
+}
+
+/// Two ends that speak with each other, as the guest sees them: both have IPv4 addresses, or both
+/// have IPv6 ones.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Flow {
+    pub kind: Kind,
+    pub network: NetworkId,
+    /// The port of a ping is its identifier.
+    pub guest: SocketAddr,
+    /// The port of a ping is 0.
+    pub remote: SocketAddr,
+}
+
+/// What a packet carries, and from whom to whom.
+struct Opened<'a> {
+    from: IpAddr,
+    to: IpAddr,
+    protocol: IpProtocol,
+    content: &'a [u8],
+}
+
+impl Flow {
+    /// Of a whole packet that the guest sent. `None`: nothing that a gateway passes on.
+    pub fn sent(network: NetworkId, packet: &[u8]) -> Option<Flow> {
+        let (kind, guest, remote) = ends(packet)?;
+        Some(Flow { kind, network, guest, remote })
+    }
+
+    /// Of a packet that the guest gets, or of its first part.
+    pub fn received(network: NetworkId, packet: &[u8]) -> Option<Flow> {
+        let (kind, remote, guest) = ends(packet)?;
+        Some(Flow { kind, network, guest, remote })
+    }
+
+    /// By which the guest is known on its network: its IPv6 address ends with it.
+    pub fn holder(&self) -> Ipv4Addr {
+        match self.guest.ip() {
+            IpAddr::V4(address) => address,
+            IpAddr::V6(address) => {
+                let [.., a, b, c, d] = address.octets();
+                Ipv4Addr::new(a, b, c, d)
+            }
+        }
+    }
+}
+
+fn open(packet: &[u8]) -> Option<Opened<'_>> {
+    match packet.first()? >> 4 {
+        4 => {
+            let packet = Ipv4Packet::new_checked(packet).ok().filter(|it| it.frag_offset() == 0)?;
+            let (from, to) = (packet.src_addr(), packet.dst_addr());
+            if to.is_broadcast() || from.is_broadcast() {
+                return None;
+            }
+            let (protocol, content) = (packet.next_header(), packet.payload());
+            Some(Opened { from: from.into(), to: to.into(), protocol, content })
+        }
+        6 => {
+            let packet = Ipv6Packet::new_checked(packet).ok()?;
+            let (from, to) = (packet.src_addr().into(), packet.dst_addr().into());
+            let (protocol, content) = (packet.next_header(), packet.payload());
+            Some(Opened { from, to, protocol, content })
+        }
+        _ => None,
+    }
+}
+
+fn ends(packet: &[u8]) -> Option<(Kind, SocketAddr, SocketAddr)> {
+    let Opened { from, to, protocol, content } = open(packet)?;
+    let is_one = |it: IpAddr| !(it.is_unspecified() || it.is_multicast());
+    if !is_one(from) || !is_one(to) {
+        return None;
+    }
+    let (kind, from_port, to_port) = if protocol == IpProtocol::Tcp || protocol == IpProtocol::Udp {
+        let kind = if protocol == IpProtocol::Tcp { Kind::Tcp } else { Kind::Udp };
+        // Both begin with them. The rest is read by whoever takes the packet.
+        let &[a, b, c, d] = content.first_chunk()?;
+        (kind, u16::from_be_bytes([a, b]), u16::from_be_bytes([c, d]))
+    } else {
+        (Kind::Echo, ping(protocol, content)?, 0)
+    };
+    if kind != Kind::Echo && (from_port == 0 || to_port == 0) {
+        return None;
+    }
+    Some((kind, SocketAddr::new(from, from_port), SocketAddr::new(to, to_port)))
+}
+
+/// The identifier of one.
+fn ping(protocol: IpProtocol, content: &[u8]) -> Option<u16> {
+    if protocol == IpProtocol::Icmp {
+        let head = Icmpv4Packet::new_checked(content).ok()?;
+        (head.msg_type() == Icmpv4Message::EchoRequest).then(|| head.echo_ident())
+    } else if protocol == IpProtocol::Icmpv6 {
+        let head = Icmpv6Packet::new_checked(content).ok()?;
+        (head.msg_type() == Icmpv6Message::EchoRequest).then(|| head.echo_ident())
+    } else {
+        None
+    }
+}
+
+/// The first packet of a TCP connection.
+pub fn is_call(packet: &[u8]) -> bool {
+    let head = content(packet).and_then(|content| TcpPacket::new_checked(content).ok());
+    head.is_some_and(|head| head.syn() && !head.ack())
+}
+
+/// What is behind the head of a packet.
+pub fn content(packet: &[u8]) -> Option<&[u8]> {
+    Some(open(packet)?.content)
+}
+
+/// What a UDP packet carries.
+pub fn datagram(packet: &[u8]) -> Option<&[u8]> {
+    Some(UdpPacket::new_checked(content(packet)?).ok()?.payload())
+}
+
+/// A UDP packet to the guest. `None`: no packet is that long.
+pub fn udp(flow: &Flow, content: &[u8]) -> Option<Vec<u8>> {
+    let (from, to) = (IpAddress::from(flow.remote.ip()), IpAddress::from(flow.guest.ip()));
+    let head = UdpRepr { src_port: flow.remote.port(), dst_port: flow.guest.port() };
+    packet(flow, IpProtocol::Udp, UDP_HEADER_LEN + content.len(), |room| {
+        let fill = |room: &mut [u8]| room.copy_from_slice(content);
+        let mut packet = UdpPacket::new_unchecked(room);
+        let sums = ChecksumCapabilities::default();
+        head.emit(&mut packet, &from, &to, content.len(), fill, &sums);
+    })
+}
+
+/// A packet to the guest, whose content `fill` writes. `None`: no packet is that long.
+pub fn packet(
+    flow: &Flow,
+    protocol: IpProtocol,
+    length: usize,
+    fill: impl FnOnce(&mut [u8]),
+) -> Option<Vec<u8>> {
+    let (next_header, payload_len, hop_limit) = (protocol, length, 64);
+    let mut packet = match (flow.remote.ip(), flow.guest.ip()) {
+        (IpAddr::V4(src_addr), IpAddr::V4(dst_addr)) => {
+            let head = Ipv4Repr { src_addr, dst_addr, next_header, payload_len, hop_limit };
+            let mut packet = room_for(head.buffer_len(), length)?;
+            let sums = ChecksumCapabilities::default();
+            head.emit(&mut Ipv4Packet::new_unchecked(packet.as_mut_slice()), &sums);
+            packet
+        }
+        (IpAddr::V6(src_addr), IpAddr::V6(dst_addr)) => {
+            let head = Ipv6Repr { src_addr, dst_addr, next_header, payload_len, hop_limit };
+            let mut packet = room_for(head.buffer_len(), length)?;
+            head.emit(&mut Ipv6Packet::new_unchecked(packet.as_mut_slice()));
+            packet
+        }
+        (IpAddr::V4(_), IpAddr::V6(_)) | (IpAddr::V6(_), IpAddr::V4(_)) => return None,
+    };
+    let start = packet.len() - length;
+    fill(&mut packet[start..]);
+    Some(packet)
+}
+
+fn room_for(head: usize, content: usize) -> Option<Vec<u8>> {
+    let length = head + content;
+    (length <= PACKET_MAX).then(|| vec![0; length])
+}

@@ -1,0 +1,197 @@
+//! UDP at all addresses of a host: which one a client asked, and answers from there. A client takes
+//! no other's.
+//!
+//! Does not: wait.
+
+use std::io;
+use std::mem::{MaybeUninit, zeroed};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV4, SocketAddrV6};
+use std::os::fd::{AsFd, AsRawFd as _};
+
+/// A datagram's client, and the address that it asked.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Asked {
+    pub client: SocketAddr,
+    pub address: IpAddr,
+}
+
+/// Room for one control message with addresses, as they must lie.
+#[repr(C, align(8))]
+struct Control([u8; 64]);
+
+/// Has a socket that is bound to all addresses tell which one was asked.
+#[expect(unsafe_code, reason = "rustix does not know this option")]
+pub fn tell(socket: impl AsFd, address: IpAddr) -> io::Result<()> {
+    let (level, option) = match address {
+        IpAddr::V4(_) => (libc::IPPROTO_IP, libc::IP_PKTINFO),
+        IpAddr::V6(_) => (libc::IPPROTO_IPV6, libc::IPV6_RECVPKTINFO),
+    };
+    let (socket, yes): (_, libc::c_int) = (socket.as_fd().as_raw_fd(), 1);
+    let length = size_of::<libc::c_int>() as libc::socklen_t;
+    // SAFETY: the kernel reads one number, which is there for as long as the call.
+    let set = unsafe { libc::setsockopt(socket, level, option, (&raw const yes).cast(), length) };
+    if set == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+}
+
+/// How long a datagram is, and who asked whom.
+#[expect(unsafe_code, reason = "rustix does not read this control message")]
+pub fn receive(socket: impl AsFd, room: &mut [u8]) -> io::Result<(usize, Asked)> {
+    let mut name = MaybeUninit::<libc::sockaddr_storage>::zeroed();
+    let mut control = Control([0; 64]);
+    let mut part = libc::iovec { iov_base: room.as_mut_ptr().cast(), iov_len: room.len() };
+    // SAFETY: it consists of numbers and pointers, for which zeros are values.
+    let mut message: libc::msghdr = unsafe { zeroed() };
+    message.msg_name = name.as_mut_ptr().cast();
+    message.msg_namelen = size_of::<libc::sockaddr_storage>() as libc::socklen_t;
+    (message.msg_iov, message.msg_iovlen) = (&raw mut part, 1);
+    message.msg_control = control.0.as_mut_ptr().cast();
+    message.msg_controllen = size_of::<Control>() as _;
+    // SAFETY: all that the message points to outlives the call, and is as long as it says.
+    let length = unsafe { libc::recvmsg(socket.as_fd().as_raw_fd(), &raw mut message, 0) };
+    let length = usize::try_from(length).map_err(|_| io::Error::last_os_error())?;
+    // SAFETY: zeros are a value, and the kernel wrote an address over them.
+    let name = unsafe { name.assume_init() };
+    let found = client(&name).zip(address(&message));
+    let (client, address) = found.ok_or(io::ErrorKind::InvalidData)?;
+    Ok((length, Asked { client, address }))
+}
+
+/// Answers a client from the address that it asked.
+#[expect(unsafe_code, reason = "rustix does not write this control message")]
+pub fn answer(socket: impl AsFd, content: &[u8], to: Asked) -> io::Result<()> {
+    let mut name = MaybeUninit::<libc::sockaddr_storage>::zeroed();
+    // SAFETY: the room is that of any address, and aligned for it.
+    let name_length = unsafe { write_client(to.client, name.as_mut_ptr()) };
+    let mut control = Control([0; 64]);
+    let mut part =
+        libc::iovec { iov_base: content.as_ptr().cast_mut().cast(), iov_len: content.len() };
+    // SAFETY: it consists of numbers and pointers, for which zeros are values.
+    let mut message: libc::msghdr = unsafe { zeroed() };
+    (message.msg_name, message.msg_namelen) = (name.as_mut_ptr().cast(), name_length);
+    (message.msg_iov, message.msg_iovlen) = (&raw mut part, 1);
+    message.msg_control = control.0.as_mut_ptr().cast();
+    // The interface is 0: the kernel chooses it.
+    let (level, kind, info) = match to.address {
+        IpAddr::V4(address) => {
+            let info = [[0; 4], address.octets(), [0; 4]].concat();
+            (libc::IPPROTO_IP, libc::IP_PKTINFO, info)
+        }
+        IpAddr::V6(address) => {
+            let info = [&address.octets()[..], &[0; 4]].concat();
+            (libc::IPPROTO_IPV6, libc::IPV6_PKTINFO, info)
+        }
+    };
+    let info_length = info.len() as libc::c_uint;
+    // SAFETY: one control message of at most 20 bytes has room in 64, and the first lies where they
+    // begin. What the message points to outlives the call.
+    let sent = unsafe {
+        message.msg_controllen = libc::CMSG_SPACE(info_length) as _;
+        let head = libc::CMSG_FIRSTHDR(&raw const message);
+        (*head).cmsg_level = level;
+        (*head).cmsg_type = kind;
+        (*head).cmsg_len = libc::CMSG_LEN(info_length) as _;
+        libc::CMSG_DATA(head).copy_from_nonoverlapping(info.as_ptr(), info.len());
+        libc::sendmsg(socket.as_fd().as_raw_fd(), &raw const message, libc::MSG_NOSIGNAL)
+    };
+    if sent < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
+}
+
+#[expect(unsafe_code, reason = "addresses are read by their family")]
+fn client(name: &libc::sockaddr_storage) -> Option<SocketAddr> {
+    let name_at = &raw const *name;
+    match libc::c_int::from(name.ss_family) {
+        libc::AF_INET => {
+            // SAFETY: the family says that it is one, and there is room for any.
+            let name = unsafe { &*name_at.cast::<libc::sockaddr_in>() };
+            let address = Ipv4Addr::from(name.sin_addr.s_addr.to_ne_bytes());
+            Some(SocketAddrV4::new(address, u16::from_be(name.sin_port)).into())
+        }
+        libc::AF_INET6 => {
+            // SAFETY: as above.
+            let name = unsafe { &*name_at.cast::<libc::sockaddr_in6>() };
+            let (address, port) = (name.sin6_addr.s6_addr, u16::from_be(name.sin6_port));
+            Some(SocketAddrV6::new(address.into(), port, 0, name.sin6_scope_id).into())
+        }
+        _ => None,
+    }
+}
+
+/// Answers how long it is.
+///
+/// # Safety
+/// `room` is zeroed and may be written to.
+#[expect(unsafe_code, reason = "addresses are written by their family")]
+unsafe fn write_client(client: SocketAddr, room: *mut libc::sockaddr_storage) -> libc::socklen_t {
+    match client {
+        SocketAddr::V4(client) => {
+            // SAFETY: there is room for any address, and zeros are one.
+            let name = unsafe { &mut *room.cast::<libc::sockaddr_in>() };
+            name.sin_family = libc::AF_INET as libc::sa_family_t;
+            name.sin_port = client.port().to_be();
+            name.sin_addr.s_addr = u32::from_ne_bytes(client.ip().octets());
+            size_of::<libc::sockaddr_in>() as libc::socklen_t
+        }
+        SocketAddr::V6(client) => {
+            // SAFETY: as above.
+            let name = unsafe { &mut *room.cast::<libc::sockaddr_in6>() };
+            name.sin6_family = libc::AF_INET6 as libc::sa_family_t;
+            name.sin6_port = client.port().to_be();
+            name.sin6_addr.s6_addr = client.ip().octets();
+            name.sin6_scope_id = client.scope_id();
+            size_of::<libc::sockaddr_in6>() as libc::socklen_t
+        }
+    }
+}
+
+/// The one that was asked.
+#[expect(unsafe_code, reason = "control messages are read where they lie")]
+fn address(message: &libc::msghdr) -> Option<IpAddr> {
+    let mut octets = [0; 16];
+    // SAFETY: the kernel wrote whole control messages and how long they are together, and both
+    // kinds have at least the bytes that are read.
+    unsafe {
+        let head = libc::CMSG_FIRSTHDR(message);
+        let kind = head.as_ref().map(|head| (head.cmsg_level, head.cmsg_type));
+        if kind == Some((libc::IPPROTO_IP, libc::IP_PKTINFO)) {
+            // Behind the interface stands whence to answer.
+            octets.as_mut_ptr().copy_from_nonoverlapping(libc::CMSG_DATA(head).add(4), 4);
+            let [a, b, c, d, ..] = octets;
+            Some(Ipv4Addr::new(a, b, c, d).into())
+        } else if kind == Some((libc::IPPROTO_IPV6, libc::IPV6_PKTINFO)) {
+            octets.as_mut_ptr().copy_from_nonoverlapping(libc::CMSG_DATA(head), 16);
+            Some(Ipv6Addr::from(octets).into())
+        } else {
+            None
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::net::UdpSocket;
+
+    #[test]
+    fn the_answer_comes_from_the_address_that_was_asked() {
+        for (any, asked) in [("0.0.0.0", ["127.0.0.1", "127.0.0.2"]), ("::", ["::1", "::1"])] {
+            let any: IpAddr = any.parse().unwrap();
+            let server = UdpSocket::bind((any, 0)).unwrap();
+            tell(&server, any).unwrap();
+            let port = server.local_addr().unwrap().port();
+            for asked in asked {
+                let address: IpAddr = asked.parse().unwrap();
+                let client = UdpSocket::bind((any, 0)).unwrap();
+                client.connect((address, port)).unwrap();
+                client.send(b"question").unwrap();
+                let mut room = [0; 16];
+                let (length, asked) = receive(&server, &mut room).unwrap();
+                assert_eq!((&room[..length], asked.address), (b"question".as_slice(), address));
+                assert_eq!(asked.client, client.local_addr().unwrap());
+                answer(&server, b"answer", asked).unwrap();
+                // Who is connected hears nobody else.
+                let length = client.recv(&mut room).unwrap();
+                assert_eq!(&room[..length], b"answer");
+            }
+        }
+    }
+}

@@ -1,0 +1,412 @@
+//! Messages for nftables in the kernel, and the socket that they go through.
+//!
+//! Promises: a batch happens whole or not at all. Does not: say what is in one; that is
+//! [`super::Filter`]'s.
+
+use super::expressions::{Rule, number};
+use super::rules::{BRIDGE, Chain, HOST};
+use super::sets::{Form, Kind, Limit, Set, Unit, Worth};
+use netlink_packet_core::{
+    DefaultNla, Emitable as _, NLA_F_NESTED, NLM_F_ACK, NLM_F_APPEND, NLM_F_CREATE, NLM_F_DUMP,
+    NLM_F_REQUEST, NLMSG_DONE, NLMSG_ERROR, NetlinkBuffer, NetlinkHeader, NetlinkMessage,
+    NetlinkPayload,
+};
+use netlink_packet_netfilter::nftables::{
+    ChainAttribute, ChainMessage, DataAttribute, Expressions, Hook, ListAttribute, NfTablesMessage,
+    RuleAttribute, RuleMessage, SetAttribute, SetDescription, SetElementAttribute, SetElementList,
+    SetElementMessage, SetFlags, SetMessage, TableAttribute, TableMessage,
+};
+use netlink_packet_netfilter::none::ControlMessage;
+use netlink_packet_netfilter::{NetfilterHeader, NetfilterMessage, NetfilterProtoFamily};
+use netlink_sys::{Socket, SocketAddr, protocols::NETLINK_NETFILTER};
+use rustix::net::sockopt::{set_socket_send_buffer_size, set_socket_send_buffer_size_force};
+use std::io;
+
+/// Of both tables: one of frames, one of packets for this host.
+const TABLE: &str = "berth";
+/// Attributes have lengths of 16 bits: so many elements fit into one at any rate.
+const ELEMENTS_AT_ONCE: usize = 256;
+/// A batch is one datagram: elements of some ten thousand machines.
+const BATCH_MAX: usize = 16 << 20;
+const ANSWERS_MAX: usize = 64 << 10;
+/// For so long the kernel remembers what it put into a set, in milliseconds.
+const MEMORY: u64 = 60_000;
+const MEMORY_SIZE: u32 = 1 << 20;
+/// Of a batch: whose messages it has.
+const NFTABLES: u16 = 10;
+const POLICY_ACCEPT: u32 = 1;
+
+/// One message of a batch.
+pub struct Request {
+    family: NetfilterProtoFamily,
+    flags: u16,
+    message: NfTablesMessage,
+}
+
+pub fn tables() -> Vec<Request> {
+    let table = |family| {
+        let attributes = vec![TableAttribute::Name(TABLE.to_owned())];
+        request(family, NLM_F_CREATE, NfTablesMessage::NewTable(TableMessage { attributes }))
+    };
+    vec![table(BRIDGE), table(HOST)]
+}
+
+pub fn no_tables() -> Vec<Request> {
+    let table = |family| {
+        let attributes = vec![TableAttribute::Name(TABLE.to_owned())];
+        request(family, 0, NfTablesMessage::DeleteTable(TableMessage { attributes }))
+    };
+    vec![table(BRIDGE), table(HOST)]
+}
+
+pub fn set(set: &Set) -> Request {
+    // The id is for rules of the same batch that name it so. Ours use names.
+    let mut attributes = vec![
+        SetAttribute::Table(TABLE.to_owned()),
+        SetAttribute::Name(set.name.to_owned()),
+        SetAttribute::KeyType(set.key.iter().fold(0, |all, kind| (all << 6) | *kind as u32)),
+        SetAttribute::KeyLen(match set.key {
+            [only] => only.length(),
+            parts => parts.iter().map(|part| part.length().next_multiple_of(4)).sum(),
+        }),
+        SetAttribute::Id(1),
+        SetAttribute::UserData(byte_orders(set)),
+    ];
+    attributes.extend(match set.form {
+        Form::Members => vec![SetAttribute::Flags(SetFlags::empty())],
+        Form::Ranges => vec![
+            SetAttribute::Flags(SetFlags::Interval | SetFlags::Concat),
+            SetAttribute::Description(vec![SetDescription::Concat(fields(set.key))]),
+        ],
+        Form::Ports => vec![
+            SetAttribute::Flags(SetFlags::Map),
+            SetAttribute::DataType(Kind::Port as u32),
+            SetAttribute::DataLen(Kind::Port.length()),
+        ],
+        Form::Memory => vec![
+            SetAttribute::Flags(SetFlags::Eval | SetFlags::Timeout),
+            SetAttribute::Timeout(MEMORY),
+            SetAttribute::Description(vec![SetDescription::Size(MEMORY_SIZE)]),
+        ],
+    });
+    request(set.family, NLM_F_CREATE, NfTablesMessage::NewSet(SetMessage { attributes }))
+}
+
+pub fn chain(chain: &Chain) -> Request {
+    let mut attributes =
+        vec![ChainAttribute::Table(TABLE.to_owned()), ChainAttribute::Name(chain.name.to_owned())];
+    if let Some((hook, priority)) = chain.hook {
+        let priority = u32::from_be_bytes(priority.to_be_bytes());
+        attributes.extend([
+            ChainAttribute::Hook(vec![Hook::Number(hook.into()), Hook::Priority(priority)]),
+            ChainAttribute::Policy(POLICY_ACCEPT),
+            ChainAttribute::Type("filter".to_owned()),
+        ]);
+    }
+    request(chain.family, NLM_F_CREATE, NfTablesMessage::NewChain(ChainMessage { attributes }))
+}
+
+/// Of all chains.
+pub fn no_rules() -> Vec<Request> {
+    let rules = |family| {
+        let attributes = vec![RuleAttribute::Table(TABLE.to_owned())];
+        request(family, 0, NfTablesMessage::DeleteRule(RuleMessage { attributes }))
+    };
+    vec![rules(BRIDGE), rules(HOST)]
+}
+
+/// The last of its chain.
+pub fn rule(chain: &Chain, rule: &Rule) -> Request {
+    let mut attributes = vec![
+        RuleAttribute::Table(TABLE.to_owned()),
+        RuleAttribute::Chain(chain.name.to_owned()),
+        RuleAttribute::Expressions(rule.steps.iter().cloned().map(ListAttribute::from).collect()),
+    ];
+    if let Some(lost) = rule.lost {
+        attributes.push(RuleAttribute::UserData(comment(lost.name())));
+    }
+    let flags = NLM_F_CREATE | NLM_F_APPEND;
+    request(chain.family, flags, NfTablesMessage::NewRule(RuleMessage { attributes }))
+}
+
+/// Removes all elements of a set.
+pub fn no_elements(set: &Set) -> Request {
+    let attributes = named(set);
+    request(set.family, 0, NfTablesMessage::DeleteSetElement(SetElementMessage { attributes }))
+}
+
+pub fn put(set: &Set, elements: &[(&Vec<u8>, &Worth)]) -> Vec<Request> {
+    let piece = |elements: &[(&Vec<u8>, &Worth)]| {
+        let message = NfTablesMessage::NewSetElement(listed(set, elements, true));
+        request(set.family, NLM_F_CREATE, message)
+    };
+    elements.chunks(ELEMENTS_AT_ONCE).map(piece).collect()
+}
+
+pub fn remove(set: &Set, elements: &[(&Vec<u8>, &Worth)]) -> Vec<Request> {
+    let piece = |elements: &[(&Vec<u8>, &Worth)]| {
+        let message = NfTablesMessage::DeleteSetElement(listed(set, elements, false));
+        request(set.family, 0, message)
+    };
+    elements.chunks(ELEMENTS_AT_ONCE).map(piece).collect()
+}
+
+fn request(family: NetfilterProtoFamily, flags: u16, message: NfTablesMessage) -> Request {
+    Request { family, flags, message }
+}
+
+fn named(set: &Set) -> Vec<SetElementList> {
+    vec![SetElementList::Table(TABLE.to_owned()), SetElementList::Set(set.name.to_owned())]
+}
+
+/// `whole`: with what an element has beside its key.
+fn listed(set: &Set, elements: &[(&Vec<u8>, &Worth)], whole: bool) -> SetElementMessage {
+    let element = |(key, worth): &(&Vec<u8>, &Worth)| {
+        let mut attributes = vec![SetElementAttribute::Key(DataAttribute::Value(key.to_vec()))];
+        attributes.extend(match worth {
+            Worth::Nothing => None,
+            Worth::Until(last) => Some(SetElementAttribute::KeyEnd(vec![value(last)])),
+            Worth::Port(port) => whole.then(|| {
+                SetElementAttribute::Data(DataAttribute::Value(port.to_be_bytes().to_vec()))
+            }),
+            Worth::Above(limit) => whole.then(|| {
+                SetElementAttribute::ListExpressions(vec![ListAttribute::from(above(*limit))])
+            }),
+        });
+        ListAttribute::Element(attributes)
+    };
+    let mut attributes = named(set);
+    attributes.push(SetElementList::Elements(elements.iter().map(element).collect()));
+    SetElementMessage { attributes }
+}
+
+/// True of what is above it.
+fn above(limit: Limit) -> Expressions {
+    const RATE: u16 = 1;
+    const SECONDS: u16 = 2;
+    const BURST: u16 = 3;
+    const UNIT: u16 = 4;
+    const FLAGS: u16 = 5;
+    const ABOVE: u32 = 1;
+    let long = |kind, value: u64| DefaultNla::new(kind, value.to_be_bytes().to_vec());
+    let unit = match limit.of {
+        Unit::Packets => 0,
+        Unit::Bytes => 1,
+    };
+    Expressions::Other {
+        expression_type: "limit".to_owned(),
+        attributes: vec![
+            long(RATE, limit.each_second),
+            long(SECONDS, 1),
+            number(BURST, limit.at_once),
+            number(UNIT, unit),
+            number(FLAGS, ABOVE),
+        ],
+    }
+}
+
+fn value(bytes: &[u8]) -> DefaultNla {
+    const VALUE: u16 = 1;
+    DefaultNla::new(VALUE, bytes.to_vec())
+}
+
+/// Lengths of a key's parts: ranges are looked up part by part.
+fn fields(key: &[Kind]) -> Vec<DefaultNla> {
+    const FIELD: u16 = 1;
+    const LENGTH: u16 = 1;
+    let field = |kind: &Kind| {
+        let length = number(LENGTH, kind.length());
+        let mut bytes = vec![0; length.buffer_len()];
+        length.emit(&mut bytes);
+        DefaultNla::new(FIELD | NLA_F_NESTED, bytes)
+    };
+    key.iter().map(field).collect()
+}
+
+/// What `nft` wants to know to print a set as people write it: of its keys, and of what they lead
+/// to.
+fn byte_orders(set: &Set) -> Vec<u8> {
+    const KEYS: u8 = 0;
+    const VALUES: u8 = 1;
+    const JOINED: u32 = 0;
+    const AS_HERE: u32 = 1;
+    const HIGHEST_FIRST: u32 = 2;
+    let keys = match set.key {
+        [Kind::Interface] => AS_HERE,
+        [_] => HIGHEST_FIRST,
+        _ => JOINED,
+    };
+    let mut orders = vec![(KEYS, keys)];
+    if set.form == Form::Ports {
+        orders.push((VALUES, HIGHEST_FIRST));
+    }
+    orders.iter().flat_map(|(of, order)| [*of, 4].into_iter().chain(order.to_ne_bytes())).collect()
+}
+
+/// Of a rule, as `nft` writes it.
+fn comment(text: &str) -> Vec<u8> {
+    const COMMENT: u8 = 0;
+    let length = u8::try_from(text.len() + 1).expect("reasons are words");
+    [COMMENT, length].into_iter().chain(text.bytes()).chain([0]).collect()
+}
+
+/// To nftables in the kernel.
+pub struct Line {
+    socket: Socket,
+    /// Of the last message.
+    sequence: u32,
+}
+
+impl Line {
+    pub fn open() -> io::Result<Line> {
+        let mut socket = Socket::new(NETLINK_NETFILTER)?;
+        socket.bind_auto()?;
+        socket.connect(&SocketAddr::new(0, 0))?;
+        // Else errors come with the whole of what they are of.
+        socket.set_cap_ack(true)?;
+        if set_socket_send_buffer_size_force(&socket, BATCH_MAX).is_err() {
+            // In a user namespace not even root may: there are few machines, too.
+            set_socket_send_buffer_size(&socket, BATCH_MAX)?;
+        }
+        Ok(Line { socket, sequence: 0 })
+    }
+
+    /// All of it, or nothing.
+    pub fn commit(&mut self, requests: Vec<Request>) -> io::Result<()> {
+        if requests.is_empty() {
+            return Ok(());
+        }
+        let mut bytes = Vec::new();
+        self.write(&mut bytes, 0, edge(ControlMessage::BatchBegin));
+        let last = requests.len() - 1;
+        for (at, Request { family, flags, message }) in requests.into_iter().enumerate() {
+            let flags = if at == last { flags | NLM_F_ACK } else { flags };
+            let header = NetfilterHeader::new(family, 0, 0);
+            self.write(&mut bytes, flags, NetfilterMessage::new(header, message));
+        }
+        let asked = self.sequence;
+        self.write(&mut bytes, 0, edge(ControlMessage::BatchEnd));
+        let answers = self.exchange(&bytes)?;
+        for answer in &answers {
+            answer.check()?;
+        }
+        if answers.iter().any(|answer| answer.sequence == asked) {
+            Ok(())
+        } else {
+            Err(io::Error::other("nftables gave no answer"))
+        }
+    }
+
+    /// Whether nobody removed the tables.
+    pub fn has_tables(&mut self) -> io::Result<bool> {
+        for family in [BRIDGE, HOST] {
+            let attributes = vec![TableAttribute::Name(TABLE.to_owned())];
+            let message = NfTablesMessage::GetTable(TableMessage { attributes });
+            match self.ask(family, 0, message) {
+                Ok(_) => {}
+                Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(true)
+    }
+
+    /// The attributes of each rule.
+    pub fn rules(&mut self) -> io::Result<Vec<Vec<u8>>> {
+        let mut rules = Vec::new();
+        for family in [BRIDGE, HOST] {
+            let attributes = vec![RuleAttribute::Table(TABLE.to_owned())];
+            let message = NfTablesMessage::GetRule(RuleMessage { attributes });
+            rules.extend(self.ask(family, NLM_F_DUMP, message)?);
+        }
+        Ok(rules)
+    }
+
+    fn ask(
+        &mut self,
+        family: NetfilterProtoFamily,
+        flags: u16,
+        message: NfTablesMessage,
+    ) -> io::Result<Vec<Vec<u8>>> {
+        let mut bytes = Vec::new();
+        let header = NetfilterHeader::new(family, 0, 0);
+        self.write(&mut bytes, flags, NetfilterMessage::new(header, message));
+        let mut found = Vec::new();
+        for answer in self.exchange(&bytes)? {
+            answer.check()?;
+            if answer.kind != NLMSG_DONE {
+                found.push(answer.attributes);
+            }
+        }
+        Ok(found)
+    }
+
+    fn write(&mut self, bytes: &mut Vec<u8>, flags: u16, message: NetfilterMessage) {
+        self.sequence = self.sequence.wrapping_add(1);
+        let mut header = NetlinkHeader::default();
+        header.flags = NLM_F_REQUEST | flags;
+        header.sequence_number = self.sequence;
+        let mut message = NetlinkMessage::new(header, NetlinkPayload::InnerMessage(message));
+        message.finalize();
+        let start = bytes.len();
+        bytes.resize(start + message.buffer_len(), 0);
+        message.serialize(&mut bytes[start..]);
+    }
+
+    /// Never waits: the kernel has worked before `send` comes back, and what it says is there.
+    fn exchange(&self, bytes: &[u8]) -> io::Result<Vec<Answer>> {
+        self.socket.send(bytes, 0)?;
+        let mut all = Vec::new();
+        loop {
+            let mut bytes = Vec::with_capacity(ANSWERS_MAX);
+            match self.socket.recv(&mut bytes, libc::MSG_DONTWAIT) {
+                Ok(_) => all.extend(answers(&bytes)),
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(all),
+                Err(error) => return Err(error),
+            }
+        }
+    }
+}
+
+/// Of a batch.
+fn edge(message: ControlMessage) -> NetfilterMessage {
+    let header = NetfilterHeader::new(NetfilterProtoFamily::Unspec, 0, NFTABLES);
+    NetfilterMessage::new(header, message)
+}
+
+struct Answer {
+    kind: u16,
+    sequence: u32,
+    error: Option<i32>,
+    attributes: Vec<u8>,
+}
+
+impl Answer {
+    fn check(&self) -> io::Result<()> {
+        match self.error {
+            None | Some(0) => Ok(()),
+            Some(error) => Err(io::Error::from_raw_os_error(error.saturating_neg())),
+        }
+    }
+}
+
+fn answers(mut bytes: &[u8]) -> Vec<Answer> {
+    /// Of all netlink messages, which their lengths count.
+    const HEAD: usize = 16;
+    /// Of nftables, before the attributes: the family, a version and an id.
+    const FAMILY: usize = 4;
+    let mut answers = Vec::new();
+    while let Ok(message) = NetlinkBuffer::new_checked(bytes) {
+        let (kind, content) = (message.message_type(), message.payload());
+        let code = content.first_chunk().map(|code| i32::from_ne_bytes(*code));
+        answers.push(Answer {
+            kind,
+            sequence: message.sequence_number(),
+            error: code.filter(|_| kind == NLMSG_ERROR),
+            attributes: content.get(FAMILY..).unwrap_or_default().to_vec(),
+        });
+        let length = (HEAD + content.len()).next_multiple_of(4);
+        bytes = bytes.get(length..).unwrap_or_default();
+    }
+    answers
+}

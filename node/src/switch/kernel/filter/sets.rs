@@ -1,0 +1,391 @@
+//! What the sets of both tables hold, from the machines that are there. Pure.
+//!
+//! Promises: names of machines stand in sets and in no rule. Does not: touch what machines spoke by
+//! UDP, which the kernel writes there itself. A set that gets another shape gets another name: the
+//! kernel refuses to change one, and a switch finds those of its predecessor.
+
+use super::rules::{BRIDGE, HOST};
+use super::{Guard, Guards};
+use berth_model::{Protocol, Trust};
+use netlink_packet_netfilter::NetfilterProtoFamily;
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+/// So many a machine begins to speak with by UDP: at once, and then each second.
+const TALKS: Limit = Limit { each_second: 1000, at_once: 16_384, of: Unit::Packets };
+/// Frames to all that one machine may send into the building: as many as the switch lets through on
+/// networks of ours.
+const TO_ALL: Limit = Limit { each_second: 200, at_once: 200, of: Unit::Packets };
+/// Of a limited machine's bytes so many pass at once: a few packets as large as they come.
+const BYTES_AT_ONCE: u32 = 512 * 1024;
+/// IPv6 addresses of one link, and of groups on it: neighbours find each other by them.
+const LINKS: Ipv6Range =
+    (Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 0), Ipv6Addr::new(0xfebf, !0, !0, !0, !0, !0, !0, !0));
+const GROUPS: Ipv6Range =
+    (Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 0), Ipv6Addr::new(0xff02, !0, !0, !0, !0, !0, !0, !0));
+
+type Ipv6Range = (Ipv6Addr, Ipv6Addr);
+
+pub struct Set {
+    pub family: NetfilterProtoFamily,
+    pub name: &'static str,
+    pub key: &'static [Kind],
+    pub form: Form,
+}
+
+/// Of a part of a key, as `nft` numbers them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Kind {
+    Address = 7,
+    Address6 = 8,
+    Mac = 9,
+    Protocol = 12,
+    Port = 13,
+    Interface = 41,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Form {
+    Members,
+    /// Its elements go from one key to another.
+    Ranges,
+    /// It has a port for each key.
+    Ports,
+    /// The kernel adds to it, and forgets after a minute.
+    Memory,
+}
+
+pub const SETS: &[Set] = {
+    use Form::{Members, Memory, Ports, Ranges};
+    use Kind::{Address, Address6, Interface, Mac, Port, Protocol};
+    &[
+        of_bridges("machines", &[Interface], Members),
+        of_bridges("trunks", &[Interface], Members),
+        of_bridges("sealed", &[Interface], Members),
+        of_bridges("macs", &[Interface, Mac], Members),
+        of_bridges("senders", &[Interface, Mac, Address], Members),
+        of_bridges("speakers6", &[Interface], Members),
+        of_bridges("senders6", &[Interface, Mac, Address6], Members),
+        of_bridges("closed", &[Interface], Members),
+        of_bridges("outbound", &[Interface], Members),
+        of_bridges("peers", &[Interface], Members),
+        of_bridges("open", &[Interface], Members),
+        of_bridges("fellows", &[Interface, Address], Ranges),
+        of_bridges("fellows6", &[Interface, Address6], Ranges),
+        of_bridges("lent", &[Interface], Members),
+        of_bridges("published", &[Interface, Protocol, Port], Members),
+        of_bridges("renumber", &[Interface, Protocol, Port], Ports),
+        of_bridges("back", &[Interface, Protocol, Port], Ports),
+        of_bridges("slow_out", &[Interface], Members),
+        of_bridges("slow_into", &[Interface], Members),
+        of_bridges("talkative", &[Interface], Members),
+        of_bridges("loud", &[Interface], Members),
+        of_bridges("spoken", &[Interface, Address, Port, Port], Memory),
+        of_bridges("spoken6", &[Interface, Address6, Port, Port], Memory),
+        Set { family: HOST, name: "vxlans", key: &[Port], form: Members },
+        Set { family: HOST, name: "hosts", key: &[Address], form: Members },
+        Set { family: HOST, name: "hosts6", key: &[Address6], form: Members },
+    ]
+};
+
+const fn of_bridges(name: &'static str, key: &'static [Kind], form: Form) -> Set {
+    Set { family: BRIDGE, name, key, form }
+}
+
+impl Kind {
+    pub fn length(self) -> u32 {
+        match self {
+            Kind::Address => 4,
+            Kind::Address6 => 16,
+            Kind::Mac => 6,
+            Kind::Protocol => 1,
+            Kind::Port => 2,
+            Kind::Interface => super::expressions::NAME,
+        }
+    }
+}
+
+/// By names of sets, and by keys.
+pub type Elements = BTreeMap<&'static str, BTreeMap<Vec<u8>, Worth>>;
+
+/// What an element has beside its key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Worth {
+    Nothing,
+    /// The last key of its range.
+    Until(Vec<u8>),
+    Port(u16),
+    /// It counts as there only while more comes than this.
+    Above(Limit),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Limit {
+    pub each_second: u64,
+    pub at_once: u32,
+    pub of: Unit,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Unit {
+    Packets,
+    Bytes,
+}
+
+pub fn elements(guards: &Guards) -> Elements {
+    let mut all = Sets::default();
+    for trunk in &guards.trunks {
+        all.add("trunks", &[&name(trunk)]);
+    }
+    let own = guards.machines.keys().chain(&guards.trunks);
+    for interface in own.chain(&guards.sealed) {
+        all.add("sealed", &[&name(interface)]);
+    }
+    for (machine, guard) in &guards.machines {
+        all.guard(&name(machine), guard);
+    }
+    if let Some((port, hosts)) = &guards.vxlan {
+        all.add("vxlans", &[&port.to_be_bytes()]);
+        for host in hosts {
+            match host {
+                IpAddr::V4(host) => all.add("hosts", &[&host.octets()]),
+                IpAddr::V6(host) => all.add("hosts6", &[&host.octets()]),
+            }
+        }
+    }
+    all.0
+}
+
+#[derive(Default)]
+struct Sets(Elements);
+
+impl Sets {
+    fn guard(&mut self, machine: &[u8], guard: &Guard) {
+        self.add("machines", &[machine]);
+        for mac in &guard.macs {
+            self.add("macs", &[machine, mac]);
+        }
+        if let Some((mac, address, address6)) = &guard.sender {
+            self.add("senders", &[machine, mac, &address.octets()]);
+            if let Some(address6) = address6 {
+                self.add("speakers6", &[machine]);
+                // Who looks whether an address is free has none yet.
+                for address in [*address6, link_local(*mac), Ipv6Addr::UNSPECIFIED] {
+                    self.add("senders6", &[machine, mac, &address.octets()]);
+                }
+            }
+        }
+        self.trust(machine, guard);
+        if guard.lent {
+            self.add("lent", &[machine]);
+        }
+        if guard.asks {
+            self.put("loud", &[machine], Worth::Above(TO_ALL));
+        }
+        let rates = [("slow_out", guard.rates.out), ("slow_into", guard.rates.into)];
+        for (set, each_second) in rates.into_iter().filter(|(_, rate)| *rate != 0) {
+            let limit = Limit { each_second, at_once: BYTES_AT_ONCE, of: Unit::Bytes };
+            self.put(set, &[machine], Worth::Above(limit));
+        }
+    }
+
+    fn trust(&mut self, machine: &[u8], guard: &Guard) {
+        match guard.trust {
+            Trust::Closed => self.add("closed", &[machine]),
+            Trust::Outbound if guard.fellows.is_some() => self.add("outbound", &[machine]),
+            // On a network of the building all others are the outside.
+            Trust::Outbound => {}
+            Trust::Peers => {
+                self.add("peers", &[machine]);
+                self.fellows(machine, guard);
+            }
+            Trust::Published => {
+                for (protocol, port) in guard.ports.keys() {
+                    self.add("published", &[machine, &[number(*protocol)], &port.to_be_bytes()]);
+                }
+                self.ports(machine, guard);
+            }
+            Trust::Open => {
+                self.add("open", &[machine]);
+                self.ports(machine, guard);
+            }
+        }
+        if guard.trust != Trust::Open {
+            self.put("talkative", &[machine], Worth::Above(TALKS));
+        }
+    }
+
+    fn fellows(&mut self, machine: &[u8], guard: &Guard) {
+        let Some(subnet) = guard.fellows else { return };
+        let (first, last) = (subnet.address & subnet.mask(), subnet.address | !subnet.mask());
+        let groups = (Ipv4Addr::new(224, 0, 0, 0), Ipv4Addr::new(239, 255, 255, 255));
+        let all = (Ipv4Addr::BROADCAST, Ipv4Addr::BROADCAST);
+        for (first, last) in [(first, last), groups, all] {
+            self.range("fellows", machine, &first.octets(), &last.octets());
+        }
+        let own = guard.sender.and_then(|(_, _, address6)| address6);
+        // Their IPv6 addresses end with those of IPv4, and begin like this machine's.
+        let start = own.map(|own| own.to_bits() & !u128::from(u32::MAX));
+        let with = |start: u128, address: Ipv4Addr| {
+            Ipv6Addr::from_bits(start | u128::from(address.to_bits()))
+        };
+        let peers = start.map(|start| (with(start, first), with(start, last)));
+        for (first, last) in peers.into_iter().chain([LINKS, GROUPS]) {
+            self.range("fellows6", machine, &first.octets(), &last.octets());
+        }
+    }
+
+    /// Ports with another number inside. Where several lead to one port of the container, nothing
+    /// tells which of them an answer is of: it has the number of the lowest.
+    fn ports(&mut self, machine: &[u8], guard: &Guard) {
+        for (&(protocol, port), &inside) in &guard.ports {
+            let key = |port: u16| joined(&[machine, &[number(protocol)], &port.to_be_bytes()]);
+            if port == inside {
+                continue;
+            }
+            self.0.entry("renumber").or_default().insert(key(port), Worth::Port(inside));
+            if guard.ports.get(&(protocol, inside)) != Some(&inside) {
+                let back = self.0.entry("back").or_default();
+                back.entry(key(inside)).or_insert(Worth::Port(port));
+            }
+        }
+    }
+
+    fn range(&mut self, set: &'static str, machine: &[u8], first: &[u8], last: &[u8]) {
+        self.put(set, &[machine, first], Worth::Until(joined(&[machine, last])));
+    }
+
+    fn add(&mut self, set: &'static str, key: &[&[u8]]) {
+        self.put(set, key, Worth::Nothing);
+    }
+
+    fn put(&mut self, set: &'static str, key: &[&[u8]], worth: Worth) {
+        self.0.entry(set).or_default().insert(joined(key), worth);
+    }
+}
+
+/// Each part of a joined key begins with a word of 4 bytes.
+fn joined(parts: &[&[u8]]) -> Vec<u8> {
+    if let [only] = parts {
+        return only.to_vec();
+    }
+    let mut key = Vec::new();
+    for part in parts {
+        key.extend_from_slice(part);
+        key.resize(key.len().next_multiple_of(4), 0);
+    }
+    key
+}
+
+fn name(interface: &str) -> Vec<u8> {
+    let mut name = interface.as_bytes().to_vec();
+    name.resize(16, 0);
+    name
+}
+
+fn number(protocol: Protocol) -> u8 {
+    match protocol {
+        Protocol::Tcp => 6,
+        Protocol::Udp => 17,
+    }
+}
+
+/// The address that Linux gives a NIC with this MAC for its link alone: RFC 4291, appendix A.
+fn link_local([a, b, c, d, e, f]: [u8; 6]) -> Ipv6Addr {
+    Ipv6Addr::from([0xfe, 0x80, 0, 0, 0, 0, 0, 0, a ^ 2, b, c, 0xff, 0xfe, d, e, f])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use berth_model::{Rates, Subnet};
+
+    const MAC: [u8; 6] = [0x02, 0x42, 10, 7, 0, 2];
+
+    fn guard(trust: Trust) -> Guard {
+        let address = Ipv4Addr::new(10, 7, 0, 2);
+        let address6 = Ipv6Addr::new(0xfd00, 1, 0, 0, 0, 0, 0x0a07, 2);
+        Guard {
+            macs: [MAC].into(),
+            sender: Some((MAC, address, Some(address6))),
+            trust,
+            ports: BTreeMap::new(),
+            fellows: None,
+            lent: false,
+            asks: false,
+            rates: Rates::default(),
+        }
+    }
+
+    fn of(guard: Guard) -> Elements {
+        let machines = [("b0aa".to_owned(), guard)].into();
+        elements(&Guards { machines, ..Guards::default() })
+    }
+
+    fn ports(elements: &Elements, set: &str) -> Vec<(u16, u16)> {
+        let of = |(key, worth): (&Vec<u8>, &Worth)| {
+            assert_eq!(key.len(), 24, "the name, the protocol and the port begin with words");
+            let Worth::Port(port) = worth else { panic!("{worth:?}") };
+            (u16::from_be_bytes([key[20], key[21]]), *port)
+        };
+        elements.get(set).into_iter().flatten().map(of).collect()
+    }
+
+    #[test]
+    fn every_key_is_as_long_as_its_set_has_it() {
+        let mut all = Guards::default();
+        for (trust, name) in Trust::ALL.into_iter().zip(["b00", "b01", "b02", "b03", "b04"]) {
+            let fellows = Some(Subnet { address: Ipv4Addr::new(10, 7, 0, 0), prefix: 24 });
+            let ports = [((Protocol::Tcp, 8080), 80)].into();
+            let rates = Rates { out: 1, into: 2 };
+            let guard = Guard { fellows, ports, lent: true, asks: true, rates, ..guard(trust) };
+            all.machines.insert(name.to_owned(), guard);
+        }
+        all.trunks.insert("bg1".to_owned());
+        let hosts = [IpAddr::from([192, 0, 2, 1]), IpAddr::from([0u8; 16])];
+        all.vxlan = Some((7151, hosts.into()));
+        let elements = elements(&all);
+        for set in SETS.iter().filter(|set| set.form != Form::Memory) {
+            let length: u32 = match set.key {
+                [only] => only.length(),
+                parts => parts.iter().map(|part| part.length().next_multiple_of(4)).sum(),
+            };
+            let held = elements.get(set.name).unwrap_or_else(|| panic!("{} is empty", set.name));
+            for key in held.keys() {
+                assert_eq!(u32::try_from(key.len()), Ok(length), "{}", set.name);
+            }
+        }
+    }
+
+    #[test]
+    fn an_answer_has_the_number_that_was_asked() {
+        let with = |ports: &[(u16, u16)]| {
+            let ports = ports.iter().map(|(port, inside)| ((Protocol::Tcp, *port), *inside));
+            of(Guard { ports: ports.collect(), ..guard(Trust::Published) })
+        };
+        let one = with(&[(8080, 80)]);
+        assert_eq!(ports(&one, "renumber"), [(8080, 80)]);
+        assert_eq!(ports(&one, "back"), [(80, 8080)]);
+        let crossed = with(&[(80, 8080), (8080, 80)]);
+        assert_eq!(ports(&crossed, "back"), [(80, 8080), (8080, 80)]);
+        let same = with(&[(80, 80)]);
+        assert!(ports(&same, "renumber").is_empty());
+        // Nobody can tell them apart: the port's own number goes first.
+        assert!(ports(&with(&[(80, 80), (8080, 80)]), "back").is_empty());
+        assert_eq!(ports(&with(&[(8081, 80), (8080, 80)]), "back"), [(80, 8080)]);
+    }
+
+    #[test]
+    fn a_machine_without_ipv6_sends_none() {
+        let mut guard = guard(Trust::Open);
+        assert!(of(guard.clone()).contains_key("speakers6"));
+        guard.sender = guard.sender.map(|(mac, address, _)| (mac, address, None));
+        let elements = of(guard);
+        assert!(!elements.contains_key("speakers6") && !elements.contains_key("senders6"));
+    }
+
+    #[test]
+    fn links_have_the_addresses_that_linux_gives_them() {
+        assert_eq!(link_local(MAC).to_string(), "fe80::42:aff:fe07:2");
+    }
+}

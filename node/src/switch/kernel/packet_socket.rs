@@ -1,0 +1,43 @@
+//! Frames to one interface, past the bridge that it is a port of: those with tags, which no bridge
+//! may forward, and those to all.
+
+use rustix::net::{AddressFamily, SocketFlags, SocketType, netdevice, socket_with};
+use std::io;
+use std::os::fd::{AsRawFd as _, OwnedFd};
+
+/// Hears nothing.
+pub struct PacketSocket(OwnedFd);
+
+impl PacketSocket {
+    /// Only who may do so gets one.
+    pub fn open() -> io::Result<PacketSocket> {
+        let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
+        Ok(PacketSocket(socket_with(AddressFamily::PACKET, SocketType::RAW, flags, None)?))
+    }
+
+    /// Of the interface with this name, if there is one.
+    pub fn index(&self, name: &str) -> Option<u32> {
+        netdevice::name_to_index(&self.0, name).ok()
+    }
+
+    /// Never waits.
+    pub fn send(&self, index: u32, frame: &[u8]) -> io::Result<()> {
+        let to = libc::sockaddr_ll {
+            sll_family: u16::try_from(libc::AF_PACKET).map_err(io::Error::other)?,
+            // The frame says it.
+            sll_protocol: 0,
+            sll_ifindex: i32::try_from(index).map_err(io::Error::other)?,
+            sll_hatype: 0,
+            sll_pkttype: 0,
+            sll_halen: 0,
+            sll_addr: [0; 8],
+        };
+        let length = libc::socklen_t::try_from(size_of_val(&to)).map_err(io::Error::other)?;
+        let (socket, to) = (self.0.as_raw_fd(), (&raw const to).cast());
+        // SAFETY: frame and address live until the call returns, and their lengths are theirs.
+        #[expect(unsafe_code, reason = "there is no safe call with the address of an interface")]
+        let sent =
+            unsafe { libc::sendto(socket, frame.as_ptr().cast(), frame.len(), 0, to, length) };
+        if sent < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
+    }
+}

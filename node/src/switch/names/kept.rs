@@ -1,0 +1,84 @@
+//! Answers of the outside, kept for as long as their servers allow.
+
+use hickory_proto::op::{Message, ResponseCode};
+use hickory_proto::rr::{RData, Record};
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::time::Duration;
+use tokio::time::Instant;
+
+const ANSWERS_MAX: usize = 10_000;
+/// Longer questions and answers are rare, and not worth their room.
+const BYTES_MAX: usize = 4096;
+
+/// All that is asked, but for the number of the message, and whom.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Question {
+    servers: Vec<IpAddr>,
+    query: Vec<u8>,
+}
+
+#[derive(Default)]
+pub struct KeptAnswers {
+    answers: BTreeMap<Question, Kept>,
+}
+
+struct Kept {
+    message: Message,
+    since: Instant,
+    until: Instant,
+}
+
+impl Question {
+    pub fn new(servers: &[IpAddr], query: &[u8]) -> Question {
+        let query = query.get(2..).unwrap_or_default().to_vec();
+        Question { servers: servers.to_vec(), query }
+    }
+}
+
+impl KeptAnswers {
+    /// With what is left of its time.
+    pub fn find(&self, question: &Question) -> Option<Vec<u8>> {
+        let kept = self.answers.get(question).filter(|kept| kept.until > Instant::now())?;
+        let age = u32::try_from(kept.since.elapsed().as_secs()).unwrap_or(u32::MAX);
+        let mut message = kept.message.clone();
+        let Message { answers, authorities, additionals, .. } = &mut message;
+        for record in answers.iter_mut().chain(authorities).chain(additionals) {
+            record.decrement_ttl(age);
+        }
+        message.to_vec().ok()
+    }
+
+    pub fn keep(&mut self, question: Question, answer: &[u8]) {
+        if question.query.len().max(answer.len()) > BYTES_MAX {
+            return;
+        }
+        let Ok(message) = Message::from_vec(answer) else { return };
+        let Some(ttl) = ttl(&message).filter(|ttl| *ttl > 0) else { return };
+        let now = Instant::now();
+        if self.answers.len() >= ANSWERS_MAX {
+            self.answers.retain(|_, kept| kept.until > now);
+        }
+        if self.answers.len() >= ANSWERS_MAX {
+            // Cheaper than to know which of them is needed least, and the servers know them all.
+            self.answers.clear();
+        }
+        let until = now + Duration::from_secs(ttl.into());
+        self.answers.insert(question, Kept { message, since: now, until });
+    }
+}
+
+/// The least of all records; `None` for what is not to be kept.
+fn ttl(message: &Message) -> Option<u32> {
+    let definite =
+        matches!(message.metadata.response_code, ResponseCode::NoError | ResponseCode::NXDomain);
+    if !definite || message.metadata.truncation {
+        return None;
+    }
+    let records = message.answers.iter().chain(&message.authorities).chain(&message.additionals);
+    // How long "there is none" holds stands in the record about the zone.
+    let ttl = |record: &Record| {
+        if let RData::SOA(zone) = &record.data { record.ttl.min(zone.minimum) } else { record.ttl }
+    };
+    records.map(ttl).min()
+}

@@ -1,0 +1,164 @@
+//! Made-up bytes against what guests send: frames, and questions for names.
+
+use super::fabric::sieve::Sieve;
+use super::fabric::{Fabric, Lost, framed, tagged};
+use super::names::Names;
+use super::state::{Cable, NetworkState};
+use berth_fuzz::Fuzz;
+use berth_model::network::{Directory, GATEWAY_MAC, MTU, Neighbour, Outer, mac_of};
+use berth_model::{
+    ContainerId, EndpointId, Meta, Network, NetworkId, Nic, Rates, Subnet, Subnet6, SwitchAddress,
+    Timestamp, Trust,
+};
+use std::collections::BTreeMap;
+use std::net::{Ipv4Addr, Ipv6Addr};
+use std::sync::Arc;
+use std::time::Duration;
+
+const CABLE: &str = "00000000000000aa";
+const SUBNET: Subnet = Subnet { address: Ipv4Addr::new(10, 0, 0, 0), prefix: 24 };
+const SUBNET6: Subnet6 =
+    Subnet6 { address: Ipv6Addr::new(0xfd00, 1, 0, 0, 0, 0, 0, 0), prefix: 64 };
+const GATEWAY: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 1);
+const OWN: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 2);
+const OTHER: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 3);
+
+/// One container with a NIC on each of two internal networks, and a neighbour `web` on both.
+fn state() -> NetworkState {
+    let at = SwitchAddress { address: ([192, 0, 2, 1], 7950).into(), key: [1; 32] };
+    let mut directory = Directory::default();
+    let mut nics = Vec::new();
+    for slot in [0, 2] {
+        let network = Network {
+            id: NetworkId::from_bytes([slot; 32]),
+            name: format!("back-{slot}"),
+            subnet: SUBNET,
+            gateway: GATEWAY,
+            range: SUBNET,
+            reserved: BTreeMap::new(),
+            // So nobody outside is asked for a name.
+            internal: true,
+            mtu: MTU,
+            planned: false,
+            options: BTreeMap::new(),
+            meta: Meta {
+                endpoint: EndpointId::SYSTEM,
+                created: 1,
+                modified: 1,
+                created_at: Timestamp(1),
+                labels: BTreeMap::new(),
+            },
+            number: slot.into(),
+            trust: Trust::Open,
+            subnet6: Some(SUBNET6),
+            outer: None,
+        };
+        let container = ContainerId::from_bytes([2; 32]);
+        let neighbour =
+            Neighbour { container, mac: mac_of(OTHER), names: vec!["web".to_owned()], at };
+        directory.neighbours.insert((network.id, OTHER), neighbour);
+        nics.push(Nic {
+            network: network.id,
+            address: OWN,
+            fixed: false,
+            mac: mac_of(OWN),
+            slot,
+            aliases: Vec::new(),
+            links: Vec::new(),
+            priority: 0,
+            found: Some(Arc::new(network.clone())),
+            rates: Rates::default(),
+            trust: None,
+        });
+        directory.networks.insert(network.id, network);
+    }
+    let container = ContainerId::from_bytes([1; 32]);
+    let cable = Cable { container, nics, dns: Vec::new(), ports: Vec::new() };
+    NetworkState {
+        cables: [(CABLE.to_owned(), cable)].into(),
+        directory,
+        way_out: true,
+        ..NetworkState::default()
+    }
+}
+
+/// A datagram.
+fn packet(from: Ipv4Addr, to: Ipv4Addr) -> Vec<u8> {
+    let mut packet = vec![0x45, 0, 0, 28, 0, 0, 0, 0, 64, 17, 0, 0];
+    packet.extend([from, to].map(|address| address.octets()).concat());
+    packet.extend([0, 53, 0, 53, 0, 8, 0, 0]);
+    packet
+}
+
+/// Who has an address, by ARP.
+fn question(from: Ipv4Addr, wanted: Ipv4Addr) -> Vec<u8> {
+    let mut question = [[0xff; 6], mac_of(from)].concat();
+    question.extend([8, 6, 0, 1, 8, 0, 6, 4, 0, 1]);
+    question.extend(mac_of(from));
+    question.extend(from.octets());
+    question.extend([0; 6]);
+    question.extend(wanted.octets());
+    question
+}
+
+#[test]
+fn frames() {
+    let packet = packet(OWN, OTHER);
+    let unicast = framed(&packet, mac_of(OWN), mac_of(OTHER));
+    let outward = framed(&packet, mac_of(OWN), GATEWAY_MAC);
+
+    // The same question by IPv6.
+    let mut solicitation = vec![0x60, 0, 0, 0, 0, 24, 58, 255];
+    solicitation.extend([OWN, OTHER].map(|address| SUBNET6.of(address).octets()).concat());
+    solicitation.extend([135, 0, 0, 0, 0, 0, 0, 0]);
+    solicitation.extend(SUBNET6.of(OTHER).octets());
+    let solicitation = framed(&solicitation, mac_of(OWN), [0x33, 0x33, 0xff, 0, 0, 3]);
+
+    let fabric = Fabric::new(Arc::new(state()), None);
+    let gate = fabric.gate(CABLE, 0).unwrap();
+    let mut sieve = Sieve::default();
+    let seeds = [tagged(&unicast, 2), unicast, outward, question(OWN, GATEWAY), solicitation];
+    Fuzz::new(seeds).run(|input| {
+        let mut frame = input.to_vec();
+        let _passes = sieve.enters(gate, &mut frame, Duration::ZERO);
+        let passage = fabric.forward_from_cable(CABLE, frame).map_err(Lost::name)?;
+        let mut frame = passage.frame;
+        if sieve.leaves(gate, &mut frame, Duration::ZERO) { Ok(frame) } else { Err("trust") }
+    });
+}
+
+#[test]
+fn frames_of_the_building() {
+    let mut state = state();
+    for network in state.directory.networks.values_mut() {
+        network.outer = Some(Outer { uplink: "lan".to_owned(), dhcp: false, dns: Vec::new() });
+    }
+    let fabric = Fabric::new(Arc::new(state), None);
+    let unicast = framed(&packet(OTHER, OWN), mac_of(OTHER), mac_of(OWN));
+    Fuzz::new([unicast, question(OTHER, OWN)])
+        .run(|input| fabric.forward_from_uplink("lan", input.to_vec()).map_err(Lost::name));
+}
+
+#[test]
+fn questions_for_names() {
+    let question = |labels: &[&str], kind: u8| {
+        let mut message = vec![0, 1, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
+        for label in labels {
+            message.push(u8::try_from(label.len()).expect("a short label"));
+            message.extend(label.as_bytes());
+        }
+        message.extend([0, 0, kind, 0, 1]);
+        message
+    };
+    let seeds = [
+        question(&["web"], 1),
+        question(&["WEB", "back-2"], 28),
+        question(&["3", "0", "0", "10", "in-addr", "arpa"], 12),
+        question(&["example", "com"], 1),
+    ];
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let (names, state) = (Names::new(), Arc::new(state()));
+    Fuzz::new(seeds).run(|input| {
+        runtime.block_on(names.answer(&state, CABLE, input, false)).ok_or("no answer")
+    });
+}

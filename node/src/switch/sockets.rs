@@ -1,0 +1,195 @@
+//! The driver that needs no rights: a datagram socket for each end of a cable.
+//!
+//! ```text
+//! machine ── <word>.vm ◄─► <word>.switch ── this process
+//! ```
+//! Promises: a machine that takes nothing loses its own frames and holds up nobody; a cable is
+//! served for as long as it is in the state, whoever else is there. A NIC that may send or get only
+//! so much waits, and the machine's others with it: they have one cable.
+
+use super::driver::Driver;
+use super::fabric::rate::Buckets;
+use super::fabric::{Fabric, Lost, Way, slot};
+use super::wires::{Task, Wires};
+use rustix::fs::{Mode, OFlags};
+use std::collections::BTreeMap;
+use std::fs::{self, Permissions};
+use std::io;
+use std::os::fd::{AsRawFd as _, OwnedFd};
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::time::Duration;
+use tokio::net::UnixDatagram;
+use tokio::sync::mpsc;
+use tokio::time::Instant;
+
+/// What is longer is cut, and then dropped, for it is shorter than it says.
+const FRAME_MAX: usize = 4096;
+/// Frames that wait for one machine: the kernel holds few, and a burst of TCP is longer.
+const WAITING_MAX: usize = 512;
+
+pub struct Sockets {
+    /// Where they lie.
+    directory: PathBuf,
+    /// The same, open: paths of sockets may have 107 bytes, and those by descriptors are short.
+    opened: OnceLock<OwnedFd>,
+    /// They hold the sockets, not these them.
+    wires: Weak<Wires>,
+    plugs: Mutex<BTreeMap<String, Plug>>,
+}
+
+/// A cable that is served.
+struct Plug {
+    outgoing: mpsc::Sender<Vec<u8>>,
+    serving: Task,
+}
+
+impl Sockets {
+    /// Of no cable yet.
+    pub fn new(directory: PathBuf, wires: &Arc<Wires>) -> Arc<Sockets> {
+        let (opened, wires, plugs) = (OnceLock::new(), Arc::downgrade(wires), Mutex::default());
+        Arc::new(Sockets { directory, opened, wires, plugs })
+    }
+
+    fn plug(&self, word: &str) -> io::Result<Plug> {
+        let place = self.place()?;
+        let path = place.join(format!("{word}.switch"));
+        // That of a switch that ended.
+        match fs::remove_file(&path) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+            Ok(()) | Err(_) => {}
+        }
+        let socket = UnixDatagram::bind(&path)?;
+        // Each hypervisor is a user of its own.
+        fs::set_permissions(&path, Permissions::from_mode(0o666))?;
+        let (outgoing, frames) = mpsc::channel(WAITING_MAX);
+        let (wires, word) = (self.wires.clone(), word.to_owned());
+        let serving = Task::spawn(async move {
+            let machine = place.join(format!("{word}.vm"));
+            tokio::select! {
+                () = read(&socket, &word, &wires) => {}
+                () = write(&socket, &word, &machine, frames, &wires) => {}
+            }
+        });
+        Ok(Plug { outgoing, serving })
+    }
+
+    /// The directory of sockets, by a path that is short.
+    fn place(&self) -> io::Result<PathBuf> {
+        let opened = match self.opened.get() {
+            Some(opened) => opened,
+            None => {
+                let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
+                let opened = rustix::fs::open(self.directory.as_path(), flags, Mode::empty())?;
+                self.opened.get_or_init(|| opened)
+            }
+        };
+        Ok(PathBuf::from(format!("/proc/self/fd/{}", opened.as_raw_fd())))
+    }
+
+    fn plugs(&self) -> MutexGuard<'_, BTreeMap<String, Plug>> {
+        self.plugs.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Driver for Sockets {
+    fn follow(&self, fabric: &Arc<Fabric>) {
+        let cables = &fabric.state().cables;
+        let mut plugs = self.plugs();
+        plugs.retain(|word, plug| cables.contains_key(word) && !plug.serving.is_over());
+        for word in cables.keys() {
+            if plugs.contains_key(word) {
+                continue;
+            }
+            match self.plug(word) {
+                Ok(plug) => drop(plugs.insert(word.clone(), plug)),
+                Err(error) => tracing::warn!(%error, cable = word, "cable cannot be served"),
+            }
+        }
+    }
+
+    fn serves(&self, word: &str) -> bool {
+        self.plugs().contains_key(word)
+    }
+
+    fn give(&self, word: &str, frame: Vec<u8>) -> Result<(), Lost> {
+        match self.plugs().get(word) {
+            Some(plug) => plug.outgoing.try_send(frame).map_err(|_| Lost::Full),
+            None => Err(Lost::Unplugged),
+        }
+    }
+
+    fn has_carried(&self, _: &str, _: u8, _: &Way) -> bool {
+        false
+    }
+
+    fn dropped(&self) -> BTreeMap<String, u64> {
+        BTreeMap::new()
+    }
+}
+
+/// Takes the frames of one machine.
+async fn read(socket: &UnixDatagram, word: &str, wires: &Weak<Wires>) {
+    let machine = format!("{word}.vm");
+    let mut buffer = vec![0; FRAME_MAX];
+    let (mut buckets, began) = (Buckets::default(), Instant::now());
+    loop {
+        let received = socket.recv_from(&mut buffer).await;
+        let Some(wires) = wires.upgrade() else { return };
+        match received {
+            // Any hypervisor may write to the socket; only this one has this name.
+            Ok((length, sender))
+                if sender.as_pathname().is_some_and(|path| path.ends_with(&machine)) =>
+            {
+                let frame = buffer[..length].to_vec();
+                let slot = slot(&frame);
+                let rate = wires.fabric().gate(word, slot).map_or(0, |gate| gate.rates.out);
+                wires.take_from_machine(word, frame);
+                drop(wires);
+                // Meanwhile the machine's own kernel holds what it sends.
+                wait(buckets.pause(slot, rate, length, began.elapsed())).await;
+            }
+            Ok(_) => wires.lose(Lost::Unplugged),
+            Err(error) => {
+                tracing::warn!(%error, cable = word, "cable broke");
+                return;
+            }
+        }
+    }
+}
+
+/// Gives one machine its frames, as fast as it takes them.
+async fn write(
+    socket: &UnixDatagram,
+    word: &str,
+    machine: &Path,
+    mut frames: mpsc::Receiver<Vec<u8>>,
+    wires: &Weak<Wires>,
+) {
+    let mut is_told = false;
+    let (mut buckets, began) = (Buckets::default(), Instant::now());
+    while let Some(frame) = frames.recv().await {
+        let slot = slot(&frame);
+        let fabric = wires.upgrade().map(|wires| wires.fabric());
+        let rate = fabric.map_or(0, |it| it.gate(word, slot).map_or(0, |gate| gate.rates.into));
+        wait(buckets.pause(slot, rate, frame.len(), began.elapsed())).await;
+        match socket.send_to(&frame, machine).await {
+            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
+                wires.upgrade().iter().for_each(|wires| wires.lose(Lost::Refused));
+                if !std::mem::replace(&mut is_told, true) {
+                    let cable = word;
+                    tracing::warn!(cable, "machine is deaf; run the switch as the node's user");
+                }
+            }
+            // One that is not there yet, or no longer, misses it.
+            Ok(_) | Err(_) => {}
+        }
+    }
+}
+
+async fn wait(pause: Duration) {
+    if !pause.is_zero() {
+        tokio::time::sleep(pause).await;
+    }
+}

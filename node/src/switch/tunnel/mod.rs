@@ -1,0 +1,254 @@
+//! The tunnel: carries frames between the switches of hosts, encrypted, over one UDP socket.
+//!
+//! ```text
+//!  send ──► 20 bytes with the network ‖ frame ──► session with that switch ──► UDP
+//!  receive ◄── frame ◄── session, found by the number that the message carries ◄── UDP
+//! ```
+//! The protocol is WireGuard's, and a library does it: handshakes, new keys every two minutes, replays, floods.
+//! Promises: nobody is heard or spoken to but those of the last [`Tunnel::know`], and with whom there
+//! is nothing to say there is no session; a switch that started again is reached within a round trip,
+//! for it greets whoever speaks to it in a session that it lost. Does not: keep order, or repeat what
+//! was lost. A host whose clock went back is heard again once others greet it.
+
+mod key;
+mod peers;
+
+use berth_model::{NetworkId, SwitchAddress};
+use boringtun::noise::handshake::parse_handshake_anon;
+use boringtun::noise::rate_limiter::RateLimiter;
+use boringtun::noise::{Packet, Tunn, TunnResult};
+use boringtun::x25519::{PublicKey, StaticSecret};
+use peers::Peers;
+use std::collections::BTreeSet;
+use std::io;
+use std::net::SocketAddr;
+use std::os::fd::AsFd as _;
+use std::path::Path;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::Duration;
+use tokio::net::UdpSocket;
+
+/// More than any datagram of ours: a frame has at most 1,414 bytes.
+const ROOM: usize = 2048;
+/// In front of each frame: what the library takes for the head of an IPv4 packet.
+const HEAD: usize = 20;
+/// What encryption adds.
+const SEAL: usize = 32;
+/// The library counts its timers in quarters of a second.
+const BEAT: Duration = Duration::from_millis(250);
+/// First messages a second from whoever it may be; beyond it they must show that they hear our answers. One
+/// costs a quarter of a millisecond.
+const GREETINGS: u64 = 500;
+/// For so long after a handshake nobody is greeted who says what cannot be read: it may be somebody
+/// else, in a host's name.
+const QUIET: Duration = Duration::from_secs(10);
+/// Bursts of many hosts wait here and not in the senders.
+const RECEIVE_BUFFER: usize = 4 << 20;
+
+pub struct Tunnel {
+    socket: UdpSocket,
+    /// The same socket. What finds no room in it is lost at once, as on any wire.
+    sender: std::net::UdpSocket,
+    own: SwitchAddress,
+    secret: StaticSecret,
+    gate: RateLimiter,
+    peers: Mutex<Peers>,
+}
+
+impl Tunnel {
+    /// Makes the key `<state_directory>/switch.key` (0600) if there is none.
+    pub async fn open(address: SocketAddr, state_directory: &Path) -> io::Result<Arc<Tunnel>> {
+        let secret = key::load_or_make(state_directory)?;
+        let public = PublicKey::from(&secret);
+        let socket = UdpSocket::bind(address).await?;
+        let sender = std::net::UdpSocket::from(socket.as_fd().try_clone_to_owned()?);
+        enlarge(&socket);
+        let tunnel = Arc::new(Tunnel {
+            own: SwitchAddress { address: socket.local_addr()?, key: public.to_bytes() },
+            socket,
+            sender,
+            gate: RateLimiter::new(&public, GREETINGS),
+            peers: Mutex::new(Peers::new(secret.clone())),
+            secret,
+        });
+        tokio::spawn(beat(Arc::downgrade(&tunnel)));
+        Ok(tunnel)
+    }
+
+    pub fn own(&self) -> SwitchAddress {
+        self.own
+    }
+
+    /// Nobody else is heard or spoken to.
+    pub fn know(&self, others: BTreeSet<SwitchAddress>) {
+        let others = others.into_iter().filter(|other| other.key != self.own.key).collect();
+        self.peers().follow(others);
+    }
+
+    /// What is sent before the two have a session waits for it, up to 256 frames.
+    pub fn send(&self, to: &SwitchAddress, network: NetworkId, frame: &[u8]) {
+        let Some(packet) = wrap(network, frame) else { return };
+        let mut room = [0; ROOM];
+        if let Some(peer) = self.peers().with_key(&to.key) {
+            let sealed = peer.tunnel.encapsulate(&packet, &mut room);
+            self.transmit(peer.at, sealed);
+        }
+    }
+
+    /// The next frame, who sent it, and the first bytes of its network's id. May be dropped while it waits.
+    pub async fn receive(&self) -> (SwitchAddress, [u8; 16], Vec<u8>) {
+        let mut datagram = [0; ROOM];
+        loop {
+            match self.socket.recv_from(&mut datagram).await {
+                Ok((length, from)) => {
+                    if let Some(received) = self.take(from, &datagram[..length]) {
+                        return received;
+                    }
+                }
+                Err(error) => {
+                    tracing::warn!(%error, "tunnel cannot receive");
+                    tokio::time::sleep(Duration::from_secs(1)).await;
+                }
+            }
+        }
+    }
+
+    fn take(
+        &self,
+        from: SocketAddr,
+        datagram: &[u8],
+    ) -> Option<(SwitchAddress, [u8; 16], Vec<u8>)> {
+        // The upper three bytes are ours, the lowest counts sessions.
+        let number = |index: u32| index >> 8;
+        let packet = Tunn::parse_incoming_packet(datagram).ok()?;
+        let greets = matches!(packet, Packet::HandshakeInit(_));
+        let speaks = matches!(packet, Packet::PacketData(_));
+        let mut peers = self.peers();
+        let found = match packet {
+            Packet::HandshakeInit(_) => peers.with_key(&self.caller(from, datagram)?),
+            Packet::HandshakeResponse(response) => peers.numbered(number(response.receiver_idx)),
+            Packet::PacketCookieReply(reply) => peers.numbered(number(reply.receiver_idx)),
+            Packet::PacketData(data) => peers.numbered(number(data.receiver_idx)),
+        };
+        let Some(peer) = found else {
+            if speaks {
+                self.greet(&mut peers, from);
+            }
+            return None;
+        };
+        let mut room = [0; ROOM];
+        let received = match peer.tunnel.decapsulate(Some(from.ip()), datagram, &mut room) {
+            TunnResult::WriteToTunnelV4(packet, _) => unwrap(packet),
+            TunnResult::Err(_) if speaks => {
+                self.greet(&mut peers, from);
+                return None;
+            }
+            TunnResult::Err(_) | TunnResult::WriteToTunnelV6(..) => return None,
+            answer @ (TunnResult::Done | TunnResult::WriteToNetwork(_)) => {
+                self.transmit(peer.at, answer);
+                None
+            }
+        };
+        if greets {
+            // Whoever greets speaks first in the new session.
+            return None;
+        }
+        // There may be a session now, and frames that waited for it.
+        while let waiting @ TunnResult::WriteToNetwork(_) =
+            peer.tunnel.decapsulate(None, &[], &mut room)
+        {
+            self.transmit(peer.at, waiting);
+        }
+        received.map(|(network, frame)| (peer.at, network, frame))
+    }
+
+    /// Offers a new session to whoever speaks in one that is not known here: it began before this
+    /// switch did.
+    fn greet(&self, peers: &mut Peers, from: SocketAddr) {
+        let Some(peer) = peers.at(from) else { return };
+        if peer.tunnel.time_since_last_handshake().is_some_and(|since| since < QUIET) {
+            return;
+        }
+        let mut room = [0; ROOM];
+        let greeting = peer.tunnel.format_handshake_initiation(&mut room, false);
+        self.transmit(peer.at, greeting);
+    }
+
+    /// The key of who sent a first message. It proves that it knows ours before it costs us anything.
+    fn caller(&self, from: SocketAddr, datagram: &[u8]) -> Option<[u8; 32]> {
+        let mut room = [0; ROOM];
+        match self.gate.verify_packet(Some(from.ip()), datagram, &mut room) {
+            Ok(Packet::HandshakeInit(greeting)) => {
+                let public = PublicKey::from(self.own.key);
+                let caller = parse_handshake_anon(&self.secret, &public, &greeting).ok()?;
+                Some(caller.peer_static_public)
+            }
+            Err(TunnResult::WriteToNetwork(cookie)) => {
+                let _lost = self.sender.send_to(cookie, from);
+                None
+            }
+            Ok(_) | Err(_) => None,
+        }
+    }
+
+    fn transmit(&self, to: SwitchAddress, result: TunnResult<'_>) {
+        if let TunnResult::WriteToNetwork(datagram) = result {
+            let _lost = self.sender.send_to(datagram, to.address);
+        }
+    }
+
+    fn tick(&self) {
+        self.gate.reset_count();
+        for peer in self.peers().all() {
+            let mut room = [0; ROOM];
+            let due = peer.tunnel.update_timers(&mut room);
+            self.transmit(peer.at, due);
+        }
+    }
+
+    fn peers(&self) -> MutexGuard<'_, Peers> {
+        self.peers.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Goes on as long as somebody holds the tunnel.
+async fn beat(tunnel: Weak<Tunnel>) {
+    let mut clock = tokio::time::interval(BEAT);
+    clock.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    loop {
+        clock.tick().await;
+        match tunnel.upgrade() {
+            Some(tunnel) => tunnel.tick(),
+            None => return,
+        }
+    }
+}
+
+/// As far as this process may: without rights up to `net.core.rmem_max`.
+fn enlarge(socket: &UdpSocket) {
+    use rustix::net::sockopt::{set_socket_recv_buffer_size, set_socket_recv_buffer_size_force};
+    let _as_it_is = set_socket_recv_buffer_size_force(socket, RECEIVE_BUFFER)
+        .or_else(|_| set_socket_recv_buffer_size(socket, RECEIVE_BUFFER));
+}
+
+/// `None` if it is longer than any frame that a switch takes.
+fn wrap(network: NetworkId, frame: &[u8]) -> Option<Vec<u8>> {
+    let length = HEAD + frame.len();
+    if length > ROOM - SEAL {
+        return None;
+    }
+    let mut packet = Vec::with_capacity(length);
+    packet.extend_from_slice(&[0x45, 0]);
+    packet.extend_from_slice(&u16::try_from(length).ok()?.to_be_bytes());
+    packet.extend_from_slice(&network.as_bytes()[..16]);
+    packet.extend_from_slice(frame);
+    Some(packet)
+}
+
+fn unwrap(packet: &[u8]) -> Option<([u8; 16], Vec<u8>)> {
+    let network = packet.get(4..HEAD)?.try_into().ok()?;
+    Some((network, packet[HEAD..].to_vec()))
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,88 @@
+//! The sessions with other switches, found by key for what goes out, and by number for what comes
+//! in. One is made once there is something to say: a host may know thousands, and speak with few.
+
+use berth_model::SwitchAddress;
+use boringtun::noise::Tunn;
+use boringtun::x25519::{PublicKey, StaticSecret};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+
+/// Numbers have three bytes: the fourth of an index counts the sessions of one peer.
+const NUMBERS: u32 = 1 << 24;
+
+pub struct Peers {
+    secret: StaticSecret,
+    /// Who may be spoken with, by key.
+    known: BTreeMap<[u8; 32], SwitchAddress>,
+    /// The same by where they are.
+    places: BTreeMap<SocketAddr, [u8; 32]>,
+    peers: BTreeMap<u32, Peer>,
+    numbers: BTreeMap<[u8; 32], u32>,
+    last: u32,
+}
+
+pub struct Peer {
+    /// Where it is spoken to, wherever its messages seem to come from.
+    pub at: SwitchAddress,
+    pub tunnel: Tunn,
+}
+
+impl Peers {
+    /// Of nobody yet.
+    pub fn new(secret: StaticSecret) -> Peers {
+        let (known, places) = (BTreeMap::new(), BTreeMap::new());
+        Peers { secret, known, places, peers: BTreeMap::new(), numbers: BTreeMap::new(), last: 0 }
+    }
+
+    /// Has sessions with `others` and nobody else, once one is needed.
+    pub fn follow(&mut self, others: BTreeSet<SwitchAddress>) {
+        self.places = others.iter().map(|other| (other.address, other.key)).collect();
+        self.known = others.into_iter().map(|other| (other.key, other)).collect();
+        let known = &self.known;
+        self.peers.retain(|_, peer| match known.get(&peer.at.key) {
+            Some(at) => {
+                peer.at = *at;
+                true
+            }
+            None => false,
+        });
+        self.numbers.retain(|key, _| known.contains_key(key));
+    }
+
+    /// `None` if it is none of those who are known.
+    pub fn with_key(&mut self, key: &[u8; 32]) -> Option<&mut Peer> {
+        let at = *self.known.get(key)?;
+        let number = match self.numbers.get(key) {
+            Some(number) => *number,
+            None => self.add(at),
+        };
+        self.peers.get_mut(&number)
+    }
+
+    /// Who is known to be there.
+    pub fn at(&mut self, place: SocketAddr) -> Option<&mut Peer> {
+        let key = *self.places.get(&place)?;
+        self.with_key(&key)
+    }
+
+    pub fn numbered(&mut self, number: u32) -> Option<&mut Peer> {
+        self.peers.get_mut(&number)
+    }
+
+    pub fn all(&mut self) -> impl Iterator<Item = &mut Peer> {
+        self.peers.values_mut()
+    }
+
+    fn add(&mut self, at: SwitchAddress) -> u32 {
+        let mut number = (self.last + 1) % NUMBERS;
+        while self.peers.contains_key(&number) {
+            number = (number + 1) % NUMBERS;
+        }
+        self.last = number;
+        let key = PublicKey::from(at.key);
+        let tunnel = Tunn::new(self.secret.clone(), key, None, None, number, None);
+        self.peers.insert(number, Peer { at, tunnel });
+        self.numbers.insert(at.key, number);
+        number
+    }
+}

@@ -1,0 +1,86 @@
+//! What each run of this host uses, for a leader that balances by it.
+//!
+//! Promises: a run is told once it was measured twice; processor time is the mean between the two, memory what its
+//! hypervisor holds at the second.
+
+use crate::agent::ListRuns;
+use crate::clock::since_boot_ms;
+use crate::hypervisor::ProcessUsage;
+use crate::keeper::decide::{Millis, RunId};
+use crate::mailbox::Mailbox;
+use crate::session::{Contact, Testify};
+use berth_metrics::fencing::FencingMetrics;
+use berth_model::session::FromNode;
+use berth_model::{ContainerId, MilliCpus, Resources};
+use std::collections::BTreeMap;
+use std::time::Duration;
+use tokio::sync::watch;
+
+const PERIOD: Duration = Duration::from_secs(10);
+
+#[derive(Default)]
+struct Measured {
+    at: Millis,
+    runs: BTreeMap<RunId, ProcessUsage>,
+}
+
+/// Measures for as long as the agent runs, so that a new leader need not wait for a second measurement.
+pub async fn run(
+    contact: watch::Receiver<Contact>,
+    agent: Mailbox<ListRuns>,
+    session: Mailbox<Testify>,
+    metrics: FencingMetrics,
+) {
+    let mut clock = tokio::time::interval(PERIOD);
+    clock.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut before = Measured::default();
+    loop {
+        clock.tick().await;
+        let Some(handles) = agent.ask(ListRuns).await else { return };
+        let runs = handles.into_iter().filter_map(|run| {
+            let (container, epoch) = (run.settings().container, run.settings().epoch);
+            Some((RunId { container, epoch }, run.usage()?))
+        });
+        let now = Measured { at: since_boot_ms(), runs: runs.collect() };
+        let used = between(&before, &now);
+        let runs = used.len();
+        if contact.borrow().watch.is_some() && session.post(Testify(FromNode::Usage(used))) {
+            tracing::debug!(runs, "usage is told");
+            metrics.usage_told.inc();
+        }
+        before = now;
+    }
+}
+
+fn between(before: &Measured, now: &Measured) -> Vec<(ContainerId, Resources)> {
+    let period_ms = u128::from(now.at.saturating_sub(before.at).max(1));
+    let used = |(id, usage): (&RunId, &ProcessUsage)| {
+        let spent = usage.cpu.checked_sub(before.runs.get(id)?.cpu)?;
+        let cpu = MilliCpus(u64::try_from(spent.as_micros() / period_ms).ok()?);
+        Some((id.container, Resources { cpu, memory: usage.resident }))
+    };
+    now.runs.iter().filter_map(used).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::stage::container;
+    use berth_model::{Bytes, Epoch};
+
+    #[test]
+    fn processor_time_is_the_mean_of_one_run_over_the_period() {
+        let measured = |at, runs: [(u8, u64, u64); 2]| {
+            let run = |(number, epoch, seconds)| {
+                let (cpu, resident) = (Duration::from_secs(seconds), Bytes::mib(seconds));
+                let id = RunId { container: container(number), epoch: Epoch(epoch) };
+                (id, ProcessUsage { cpu, resident })
+            };
+            Measured { at, runs: runs.map(run).into() }
+        };
+        let before = measured(5_000, [(1, 1, 100), (2, 1, 1)]);
+        let now = measured(15_000, [(1, 1, 115), (2, 2, 3)]);
+        let used = Resources { cpu: MilliCpus(1500), memory: Bytes::mib(115) };
+        assert_eq!(between(&before, &now), [(container(1), used)]);
+    }
+}

@@ -1,0 +1,200 @@
+//! What the actor does for a migration: lends its machine to it, and takes the run back, up, or leave of it.
+
+use super::VmActor;
+use crate::hypervisor::{Hypervisor, LaunchPlan, RunningVm};
+use crate::vm::guest_link::{self, Request};
+use crate::vm::lifecycle::{Event, Left, Migrating, State, Stopping};
+use crate::vm::migration::{
+    Decision, Migration, Outcome, Part, Party, Patience, Receiving, Sending, Side, Whereabouts,
+    Work,
+};
+use crate::vm::records;
+use actix::prelude::*;
+use berth_model::DatastoreId;
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Between attempts to find a machine, and to have one go on.
+const RETRY: Duration = Duration::from_secs(1);
+
+/// What has to be decided before a run that this node did not start counts as its own.
+pub enum Unsettled {
+    /// It is to come; with where its image's base disk would be on each datastore.
+    Ordered(Migration, BTreeMap<DatastoreId, PathBuf>),
+    /// The last that an earlier node had begun, and may have seen through.
+    Begun(Part),
+}
+
+impl VmActor {
+    /// Begins a migration that is wished, once the run is fit for it.
+    pub(super) fn consider_sending(&mut self, context: &mut Context<Self>) {
+        let is_new = |part: &Part| {
+            part.side == Side::Source && self.migrated.is_none_or(|last| last < part.order.number)
+        };
+        if matches!(self.state, State::Running { stopping: Stopping::No, .. })
+            && self.obeyed.migration.as_ref().is_some_and(|wished| is_new(&wished.part))
+        {
+            self.event(Event::Migrating(Migrating::Ordered), context);
+        }
+    }
+
+    pub(super) fn send(&mut self, context: &mut Context<Self>) {
+        let Some(Migration { part, passages, twins }) = self.obeyed.migration.clone() else {
+            return;
+        };
+        if let Some(urging) = self.urging.take() {
+            context.cancel_future(urging);
+        }
+        let sending = Sending {
+            passages,
+            patience: self.open(&part),
+            requests: self.requests.clone(),
+            started_at: self.started_at.unwrap_or_else(crate::clock::now),
+            log_credit: self.log_credit,
+            twins,
+            facts: self.facts.clone(),
+        };
+        let mut party = Party::new(
+            self.settings.clone(),
+            part,
+            self.machine.borrow().clone(),
+            self.wished.clone(),
+        );
+        // Whoever has the run afterwards goes on where that ends.
+        let stopped = self.stop_forwarding();
+        let settle = async move {
+            stopped.await;
+            (party.settle(Work::Send(sending)).await, party)
+        };
+        context.spawn(settle.into_actor(self).map(|(outcome, party), actor, context| {
+            if !actor.settled(outcome, &party, context) {
+                return actor.event(Event::Migrating(Migrating::Moved), context);
+            }
+            actor.request(Request::Stay, context);
+            actor.goes_on(&party, context);
+            actor.forward_output();
+            actor.event(Event::Migrating(Migrating::Stayed), context);
+        }));
+    }
+
+    /// Ends in what is left of the run.
+    pub(super) fn settle_first(&mut self, unsettled: Unsettled, context: &mut Context<Self>) {
+        let (part, work) = match unsettled {
+            Unsettled::Ordered(Migration { part, passages, twins }, bases) => {
+                let (patience, hypervisor) = (self.open(&part), self.hypervisor.clone());
+                (part, Work::Receive(Receiving { passages, patience, hypervisor, bases, twins }))
+            }
+            Unsettled::Begun(part) => (part, Work::Nothing),
+        };
+        self.migrated = Some(part.order.number);
+        let mut party = Party::new(self.settings.clone(), part, None, self.wished.clone());
+        let (hypervisor, plan) = (self.hypervisor.clone(), self.plan.clone());
+        let settle = async move {
+            if matches!(work, Work::Nothing) {
+                party.machine = find(hypervisor.as_ref(), &plan).await;
+            }
+            (party.settle(work).await, party)
+        };
+        context.spawn(settle.into_actor(self).map(|(outcome, party), actor, context| {
+            match (actor.settled(outcome, &party, context), party.machine.clone()) {
+                (false, _) => actor.event(Event::Left(Left::Elsewhere), context),
+                (true, None) => actor.find_what_is_left(context),
+                (true, Some(machine)) => actor.take_up(machine, party, context),
+            }
+        }));
+    }
+
+    /// Nothing of the run is this host's any more.
+    pub(super) fn leave(&mut self) {
+        if let Some(link) = self.link.take() {
+            link.abort();
+        }
+        self.queues = None;
+        self.networks.unplug(&self.settings.run_directory);
+    }
+
+    fn open(&mut self, part: &Part) -> Patience {
+        let (container, side) = (self.settings.container, part.side.name());
+        let order = &part.order;
+        tracing::info!(%container, number = %order.number, side, from = %order.from, to = %order.to,
+            "migration begins");
+        self.migrated = Some(order.number);
+        self.whereabouts.send_replace(Whereabouts::Open);
+        self.ends.send_replace(false);
+        Patience::new(order.clone(), self.wished.clone(), self.ends.subscribe())
+    }
+
+    /// Tells it; answers whether the run is this host's.
+    fn settled(&mut self, outcome: Outcome, party: &Party, context: &mut Context<Self>) -> bool {
+        let (part, cost, decision) = (&party.part, party.cost, outcome.decision);
+        let (container, number, side) = (self.settings.container, part.order.number, part.side);
+        match decision {
+            Decision::Moved => {
+                tracing::info!(%container, %number, side = side.name(), ?cost, "run has moved");
+            }
+            Decision::Stayed => {
+                let reason = &outcome.reason;
+                tracing::warn!(%container, %number, side = side.name(), reason, "run has stayed");
+            }
+        }
+        self.metrics.migration_ended(side.name(), decision.word());
+        if decision == Decision::Moved && party.link.is_some() {
+            self.metrics.migration_took("downtime", cost.downtime_ms as f64 / 1e3);
+            self.metrics.migration_took("total", cost.total_ms as f64 / 1e3);
+        }
+        self.whereabouts.send_replace(part.whereabouts(decision));
+        self.tell(outcome.fact(container, number, cost), context);
+        side.keeps(decision)
+    }
+
+    /// A machine that this actor did not have until now.
+    fn take_up(&mut self, machine: Arc<dyn RunningVm>, party: Party, context: &mut Context<Self>) {
+        self.started_at = records::started_at(&self.settings.run_directory);
+        self.log_credit = self.log_credit.max(party.log_credit);
+        self.machine_is_there(machine.clone(), context);
+        self.goes_on(&party, context);
+        if let Some(link) = party.link {
+            if let Some(queues) = &mut self.queues {
+                queues.inherited = Some((party.part.order.number, link));
+            }
+            // Those who were attached at the source.
+            self.await_latecomers(context);
+            self.announce(machine, context);
+        }
+        self.event(Event::Left(Left::Machine { started_at: self.started_at }), context);
+    }
+
+    fn goes_on(&mut self, party: &Party, context: &mut Context<Self>) {
+        // Its clock may have stood still.
+        self.say(guest_link::time(), context);
+        let Some(machine) = party.machine.clone().filter(|_| party.is_stuck) else { return };
+        let urge = async move {
+            let again = async {
+                while machine.go_on().await.is_err() {
+                    tokio::time::sleep(RETRY).await;
+                }
+            };
+            tokio::select! {
+                _ = machine.ended() => {}
+                () = again => {}
+            }
+        };
+        self.urging = Some(context.spawn(urge.into_actor(self)));
+    }
+}
+
+/// What an earlier node left; what is not known to be gone may run.
+async fn find(hypervisor: &dyn Hypervisor, plan: &LaunchPlan) -> Option<Arc<dyn RunningVm>> {
+    loop {
+        match hypervisor.adopt(&plan.run_directory, &plan.name()).await {
+            Ok(machine) => return machine,
+            Err(error) => {
+                let container = plan.container;
+                tracing::error!(%container, %error, "cannot find out what is left of a run");
+                tokio::time::sleep(RETRY).await;
+            }
+        }
+    }
+}

@@ -1,0 +1,85 @@
+//! Addresses that DHCP servers of the building lend to a run: which NICs need one, and what they
+//! got. Pure.
+//!
+//! Promises: a guest is told of no address that its network cannot have. Does not: ask servers, for
+//! the switch does; nor renew, for guests do.
+
+use berth_model::guest::GuestLease;
+use berth_model::{Attachments, NetworkId, Nic};
+use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
+
+/// By network and MAC: who joins a network again is another to its servers, if it has another MAC.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Leases(BTreeMap<(NetworkId, [u8; 6]), Lease>);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Lease {
+    address: Ipv4Addr,
+    lease: GuestLease,
+}
+
+impl Leases {
+    /// What a guest has that an earlier node set up: it has renewed its addresses itself.
+    pub fn of_running(attachments: &Attachments) -> Leases {
+        let known = attachments.nics.iter().filter(|nic| is_lent(nic) && has_address(nic));
+        let lease = GuestLease { server: Ipv4Addr::UNSPECIFIED, seconds: 0 };
+        Leases(known.map(|nic| (key(nic), Lease { address: nic.address, lease })).collect())
+    }
+
+    /// Forgets what belongs to none of these NICs.
+    pub fn keep(&mut self, attachments: &Attachments) {
+        self.0.retain(|known, _| attachments.nics.iter().any(|nic| key(nic) == *known));
+    }
+
+    /// NICs that wait for a server to give them an address.
+    pub fn missing<'a>(&self, attachments: &'a Attachments) -> Vec<&'a Nic> {
+        attachments.nics.iter().filter(|nic| self.lacks(nic)).collect()
+    }
+
+    /// Whether its guest cannot use it yet.
+    pub fn lacks(&self, nic: &Nic) -> bool {
+        is_lent(nic) && !self.0.contains_key(&key(nic))
+    }
+
+    /// Takes what a server gave the NIC; `false` if its network cannot have that address.
+    pub fn add(&mut self, nic: &Nic, address: Ipv4Addr, lease: GuestLease) -> bool {
+        let can_be = nic.found.as_deref().is_some_and(|network| {
+            network.subnet.addresses().contains(&address.to_bits()) && address != network.gateway
+        });
+        if can_be {
+            self.0.insert(key(nic), Lease { address, lease });
+        }
+        can_be
+    }
+
+    /// For how long the NIC has its address; `None` for ever.
+    pub fn of(&self, nic: &Nic) -> Option<GuestLease> {
+        self.0.get(&key(nic)).map(|lent| lent.lease)
+    }
+
+    /// The same NICs with the addresses that they have.
+    pub fn fill(&self, attachments: &Attachments) -> Attachments {
+        let mut filled = attachments.clone();
+        for nic in &mut filled.nics {
+            if let Some(lent) = self.0.get(&key(nic)) {
+                nic.address = lent.address;
+            }
+        }
+        filled
+    }
+}
+
+/// Whether it is on a network whose servers give addresses.
+fn is_lent(nic: &Nic) -> bool {
+    let outer = nic.found.as_deref().and_then(|network| network.outer.as_ref());
+    outer.is_some_and(|outer| outer.dhcp)
+}
+
+fn has_address(nic: &Nic) -> bool {
+    !nic.address.is_unspecified()
+}
+
+fn key(nic: &Nic) -> (NetworkId, [u8; 6]) {
+    (nic.network, nic.mac)
+}

@@ -1,0 +1,83 @@
+//! Whose a run is after a migration.
+//!
+//! ```text
+//! <datastore>/containers/<id>/migration.<number>      a symbolic link that reads `moved` or `stayed`
+//! ```
+//! A link appears with its text or not at all, only where there is none, and also on a datastore without a free
+//! block. It stays as long as its container: a node may come back at any time with a halted machine.
+//!
+//! Promises: a decision is on the disk before anybody is told it, whoever wrote it. Blocks on the datastore.
+
+use super::Decision;
+use crate::datastore::sync_directory;
+use berth_model::migration::MigrationNumber;
+use std::io;
+use std::path::{Path, PathBuf};
+
+/// Answers what holds: this, or what was there. `None` if the container VM's directory was removed.
+pub fn propose(
+    directory: &Path,
+    number: MigrationNumber,
+    decision: Decision,
+) -> io::Result<Option<Decision>> {
+    let made = std::os::unix::fs::symlink(decision.word(), path(directory, number));
+    match (read(directory, number)?, made) {
+        (Some(decided), _) => Ok(Some(decided)),
+        // Where the directory above is missing too, the datastore is not mounted.
+        (None, Err(error))
+            if error.kind() == io::ErrorKind::NotFound
+                && directory.parent().is_some_and(Path::is_dir) =>
+        {
+            Ok(None)
+        }
+        (None, Err(error)) => Err(error),
+        (None, Ok(())) => Err(io::Error::other("the decision that was written is not there")),
+    }
+}
+
+pub fn read(directory: &Path, number: MigrationNumber) -> io::Result<Option<Decision>> {
+    let path = path(directory, number);
+    let word = match std::fs::read_link(&path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        word => word?,
+    };
+    sync_directory(directory)?;
+    let known = [Decision::Moved, Decision::Stayed];
+    let decision = known.into_iter().find(|known| word.as_os_str() == known.word());
+    let unknown = || io::Error::other(format!("{} is no decision", path.display()));
+    decision.map(Some).ok_or_else(unknown)
+}
+
+fn path(directory: &Path, number: MigrationNumber) -> PathBuf {
+    directory.join(format!("migration.{number}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use berth_model::Incarnation;
+
+    fn number(count: u64) -> MigrationNumber {
+        MigrationNumber { incarnation: Incarnation(0), count }
+    }
+
+    #[test]
+    fn who_writes_first_decides_each_migration() {
+        let home = tempfile::tempdir().unwrap();
+        let say = |count, decision| propose(home.path(), number(count), decision).unwrap();
+        assert_eq!(read(home.path(), number(1)).unwrap(), None);
+        assert_eq!(say(1, Decision::Moved), Some(Decision::Moved));
+        assert_eq!(say(2, Decision::Stayed), Some(Decision::Stayed));
+        assert_eq!(say(1, Decision::Stayed), Some(Decision::Moved));
+        assert_eq!(say(2, Decision::Moved), Some(Decision::Stayed));
+    }
+
+    #[test]
+    fn a_datastore_that_is_away_is_no_container_that_was_removed() {
+        let root = tempfile::tempdir().unwrap();
+        let home = root.path().join("containers/one");
+        assert!(propose(&home, number(1), Decision::Stayed).is_err());
+        std::fs::create_dir(root.path().join("containers")).unwrap();
+        assert_eq!(propose(&home, number(1), Decision::Stayed).unwrap(), None);
+    }
+}

@@ -1,0 +1,174 @@
+//! Files that go along with a run: what lies beside its delta, and the base disk that its guest has mounted.
+//!
+//! Promises: each byte of a log has the same offset on both hosts, so that readers go on where they were; what was
+//! trimmed away takes no room; a target writes no other names than these. Does not: copy disks that are written.
+
+use super::Conduit;
+use super::sending::{SILENCE, silent};
+use crate::datastore::{is_full, sync_directory};
+use crate::vm::records::{BASE_FILE, off_thread};
+use berth_model::Bytes;
+use berth_model::handover::Handover;
+use berth_model::stream::DATA_MAX;
+use rustix::fs::{SeekFrom, seek};
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::FileExt as _;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use tokio::time::timeout;
+
+/// A base disk until it is whole.
+pub(super) const BASE_COMING: &str = "base.coming";
+/// What a source is told, and then whoever asked.
+pub(super) const FULL: &str = "the target's datastore is full: no space left for its disks; free \
+                               space there, or choose another host";
+
+/// The source's: how far each file has gone out, by its name on the target.
+#[derive(Debug, Default)]
+pub(super) struct Outgoing(BTreeMap<String, u64>);
+
+/// The target's.
+#[derive(Debug)]
+pub(super) struct Incoming {
+    directory: PathBuf,
+    /// Not on the disk yet.
+    written: BTreeSet<String>,
+}
+
+impl Outgoing {
+    /// What it has by now and has not gone out yet, at most `bandwidth` a second.
+    pub async fn send(
+        &mut self,
+        conduit: &mut Conduit,
+        (name, path): (&str, &Path),
+        bandwidth: Option<Bytes>,
+    ) -> Result<(), String> {
+        let mut end = u64::MAX;
+        loop {
+            let (path, from) = (path.to_owned(), self.0.get(name).copied().unwrap_or(0));
+            let piece = off_thread(move || next_piece(&path, from)).await;
+            let (offset, bytes, length) =
+                piece.map_err(|error| format!("the source's datastore failed: {error}"))?;
+            let count = bytes.len() as u64;
+            // A guest may write faster than this goes out.
+            end = end.min(length);
+            self.0.insert(name.to_owned(), offset + count);
+            let piece = Handover::File { name: name.to_owned(), offset, bytes };
+            timeout(SILENCE, conduit.say(piece)).await.map_err(|_| silent())??;
+            if let Some(bandwidth) = bandwidth {
+                let micros = count * 1_000_000 / bandwidth.0.max(1);
+                tokio::time::sleep(Duration::from_micros(micros)).await;
+            }
+            if count == 0 || offset + count >= end {
+                return Ok(());
+            }
+        }
+    }
+}
+
+impl Incoming {
+    pub fn new(directory: &Path) -> Incoming {
+        Incoming { directory: directory.to_owned(), written: BTreeSet::new() }
+    }
+
+    pub async fn write(&mut self, name: String, offset: u64, bytes: Vec<u8>) -> Result<(), String> {
+        if name != BASE_COMING && !goes_along(&name) {
+            return Err(super::passage::out_of_turn());
+        }
+        let path = self.directory.join(&name);
+        self.written.insert(name);
+        let write = move || {
+            // Not anew: its machine may have the log open.
+            let file = File::options().write(true).create(true).truncate(false).open(path)?;
+            if file.metadata()?.len() < offset {
+                file.set_len(offset)?;
+            }
+            file.write_all_at(&bytes, offset)
+        };
+        off_thread(write).await.map_err(|error| unwritten(&error))
+    }
+
+    /// What has come is whole.
+    pub async fn keep(&mut self) -> Result<(), String> {
+        let (directory, written) = (self.directory.clone(), std::mem::take(&mut self.written));
+        let keep = move || {
+            written.iter().try_for_each(|name| File::open(directory.join(name))?.sync_all())?;
+            if written.contains(BASE_COMING) {
+                fs::rename(directory.join(BASE_COMING), directory.join(BASE_FILE))?;
+            }
+            directory.ancestors().take(2).try_for_each(sync_directory)
+        };
+        off_thread(keep).await.map_err(|error| unwritten(&error))
+    }
+}
+
+/// Names of those in a container VM's directory that go along. Blocks.
+pub(super) fn list(directory: &Path) -> io::Result<Vec<String>> {
+    let names = fs::read_dir(directory)?.map(|entry| Ok(entry?.file_name()));
+    let names: Vec<_> = names.collect::<io::Result<_>>()?;
+    let names = names.into_iter().filter_map(|name| name.into_string().ok());
+    Ok(names.filter(|name| goes_along(name)).collect())
+}
+
+/// Removes what a migration that nobody saw through may have left. Decisions stay. Blocks.
+pub(super) fn empty(directory: &Path) -> io::Result<()> {
+    for entry in fs::read_dir(directory)? {
+        let entry = entry?;
+        if entry.file_type()?.is_file() {
+            fs::remove_file(entry.path())?;
+        }
+    }
+    Ok(())
+}
+
+pub(super) fn unwritten(error: &io::Error) -> String {
+    if is_full(error) { FULL.to_owned() } else { format!("the target's datastore failed: {error}") }
+}
+
+/// Of each run its output, its end, and how far a syslog server has it.
+fn goes_along(name: &str) -> bool {
+    let epoch = ["log.", "syslog."].iter().find_map(|kind| name.strip_prefix(kind));
+    let epoch = epoch.or_else(|| name.strip_prefix("exit.")?.strip_suffix(".json"));
+    epoch.is_some_and(|epoch| epoch.parse::<u64>().is_ok())
+}
+
+/// The next that is no hole from `from` on: where it lies, its bytes, and the length of the file.
+fn next_piece(path: &Path, from: u64) -> io::Result<(u64, Vec<u8>, u64)> {
+    let file = File::open(path)?;
+    let length = file.metadata()?.len();
+    let offset = match seek(&file, SeekFrom::Data(from)) {
+        Err(rustix::io::Errno::NXIO) => length,
+        offset => offset?.min(length),
+    };
+    let mut bytes = vec![0; usize::try_from(length - offset).map_or(DATA_MAX, |n| n.min(DATA_MAX))];
+    file.read_exact_at(&mut bytes, offset)?;
+    Ok((offset, bytes, length))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tokio::sync::mpsc;
+
+    #[tokio::test]
+    async fn a_log_that_was_trimmed_and_grows_comes_with_the_same_offsets() {
+        let [source, target] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+        let (sender, receiver) = mpsc::channel(16);
+        let (mut conduit, path) = (Conduit { sender, receiver }, source.path().join("log.1"));
+        let (mut outgoing, mut incoming) = (Outgoing::default(), Incoming::new(target.path()));
+        let log = File::create(&path).unwrap();
+        for (offset, count) in [(1 << 20, DATA_MAX + 5), ((1 << 20) + DATA_MAX as u64 + 5, 7)] {
+            log.write_all_at(&vec![7; count], offset).unwrap();
+            outgoing.send(&mut conduit, ("log.1", &path), None).await.unwrap();
+            while let Ok(Handover::File { name, offset, bytes }) = conduit.receiver.try_recv() {
+                incoming.write(name, offset, bytes).await.unwrap();
+            }
+            assert!(fs::read(target.path().join("log.1")).unwrap() == fs::read(&path).unwrap());
+        }
+        for name in ["../log.1", "log.1/../../x", "delta.qcow2", "migration.0-1", BASE_FILE] {
+            assert!(incoming.write(name.to_owned(), 0, vec![1]).await.is_err(), "{name}");
+        }
+    }
+}

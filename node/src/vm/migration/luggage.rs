@@ -1,0 +1,290 @@
+//! What each side does for the disks and files that go along, see [`berth_model::migration::Copies`].
+//!
+//! ```text
+//!  files ─► the target's machine starts ─► disks, until they are in step ─► memory ─► halt ─► the rest of the log
+//! ```
+//! Promises: where nothing goes along, nothing is said or done. Does not: delete what the source has; the cell has
+//! that done when it knows of the move.
+
+use super::files::{self, BASE_COMING, FULL, Incoming, Outgoing, unwritten};
+use super::passage::out_of_turn;
+use super::sending::{SILENCE, silent};
+use super::{Conduit, Party};
+use crate::hypervisor::{
+    CopiedDisk, GuestStream, Hypervisor, LaunchError, LaunchPlan, Mirroring, MonitorError,
+    RunningVm,
+};
+use crate::vm::VmSettings;
+use crate::vm::records::{self, off_thread};
+use crate::volumes::{self, twins};
+use berth_model::handover::Handover;
+use berth_model::migration::{Copies, MigrationOrder};
+use berth_model::stream::DATA_MAX;
+use berth_model::{Bytes, VolumeState};
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::timeout;
+use twins::{Room, Twin};
+
+/// Between looks whether the copies are in step, at each of which the target is to answer.
+const LOOK: Duration = Duration::from_millis(100);
+
+/// The source's part.
+pub(super) struct Packing {
+    settings: Arc<VmSettings>,
+    order: MigrationOrder,
+    files: Outgoing,
+}
+
+/// The target's part.
+pub(super) struct Unpacking {
+    settings: Arc<VmSettings>,
+    copies: Copies,
+    files: Incoming,
+    rooms: Vec<Room>,
+}
+
+impl Packing {
+    pub fn new(party: &Party) -> Packing {
+        let (settings, order) = (party.settings.clone(), party.part.order.clone());
+        Packing { settings, order, files: Outgoing::default() }
+    }
+
+    /// Until the target is ready.
+    pub async fn send_files(
+        &mut self,
+        conduit: &mut Conduit,
+        twins: &[Twin],
+    ) -> Result<(), String> {
+        let mut heard = conduit.hear().await?;
+        if let Handover::Wants { base } = heard {
+            let (settings, bandwidth) = (self.settings.clone(), self.order.bandwidth);
+            let (twins, has_delta) = (all_of(twins, &self.order.copies)?, self.has_delta());
+            let directory = settings.directory.clone();
+            let look = move || {
+                twins.iter().try_for_each(Twin::leaves)?;
+                if has_delta { files::list(&directory) } else { Ok(Vec::new()) }
+            };
+            let names = off_thread(look).await;
+            for name in names.map_err(|error| format!("the source's datastore failed: {error}"))? {
+                let path = settings.directory.join(&name);
+                self.files.send(conduit, (&name, &path), bandwidth).await?;
+            }
+            if base {
+                let path = records::base(&settings);
+                self.files.send(conduit, (BASE_COMING, &path), bandwidth).await?;
+            }
+            keep(conduit).await?;
+            heard = conduit.hear().await?;
+        }
+        if heard == Handover::Ready { Ok(()) } else { Err(out_of_turn()) }
+    }
+
+    /// Until the copies have all, and get whatever is written.
+    pub async fn mirror(
+        &mut self,
+        conduit: &mut Conduit,
+        machine: &dyn RunningVm,
+    ) -> Result<(), String> {
+        let disks = disks(&self.order.copies);
+        if disks.is_empty() {
+            return Ok(());
+        }
+        let pair = |disk| -> (Box<dyn GuestStream>, (CopiedDisk, Box<dyn GuestStream>)) {
+            let (ours, theirs) = tokio::io::duplex(DATA_MAX);
+            (Box::new(ours), (disk, Box::new(theirs)))
+        };
+        let (ours, theirs) = disks.into_iter().map(pair).unzip();
+        conduit.carry(ours);
+        let mirroring = mirroring(machine)?;
+        mirroring.mirror(theirs, self.order.bandwidth).await.map_err(not_copied)?;
+        loop {
+            let in_step = mirroring.is_in_step().await.map_err(not_copied);
+            // A target that is gone says more than what follows from that.
+            timeout(SILENCE, keep(conduit)).await.map_err(|_| silent())??;
+            if in_step? {
+                return self.send_log(conduit, self.order.bandwidth).await;
+            }
+            tokio::time::sleep(LOOK).await;
+        }
+    }
+
+    /// Beside the machine's state, whose last waits for this.
+    pub async fn switch_over(&self, machine: &dyn RunningVm) -> Result<(), String> {
+        if self.order.copies.is_empty() {
+            return Ok(());
+        }
+        mirroring(machine)?.switch_over().await.map_err(not_copied)
+    }
+
+    /// What the guest has said since that was done last.
+    pub async fn send_log(
+        &mut self,
+        conduit: &mut Conduit,
+        bandwidth: Option<Bytes>,
+    ) -> Result<(), String> {
+        if !self.has_delta() {
+            return Ok(());
+        }
+        let log = crate::output::log_path(&self.settings.directory, self.settings.epoch);
+        let name = log.file_name().unwrap_or_default().to_string_lossy();
+        self.files.send(conduit, (&name, &log), bandwidth).await
+    }
+
+    fn has_delta(&self) -> bool {
+        self.order.copies.delta.is_some()
+    }
+}
+
+impl Unpacking {
+    pub fn new(party: &Party) -> Unpacking {
+        let (settings, copies) = (party.settings.clone(), party.part.order.copies.clone());
+        Unpacking { files: Incoming::new(&settings.directory), settings, copies, rooms: Vec::new() }
+    }
+
+    /// Empty directories for all that comes.
+    pub async fn make_room(&mut self, twins: &[Twin]) -> Result<(), String> {
+        if self.copies.delta.is_some() {
+            let directory = self.settings.directory.clone();
+            off_thread(move || files::empty(&directory))
+                .await
+                .map_err(|error| unwritten(&error))?;
+        }
+        let (container, epoch) = (self.settings.container, self.settings.epoch);
+        for twin in all_of(twins, &self.copies)? {
+            let disk = twin.disk.clone();
+            let room = off_thread(move || twin.make_room()).await;
+            self.rooms.push(room.map_err(|error| unwritten(&error))?);
+            let claim = move || volumes::claim(&[disk], container, epoch).map_err(io::Error::other);
+            off_thread(claim).await.map_err(|error| unwritten(&error))?;
+        }
+        Ok(())
+    }
+
+    /// `base`: this host does not reach the one that the guest has mounted.
+    pub async fn fetch_files(&mut self, conduit: &mut Conduit, base: bool) -> Result<(), String> {
+        if self.copies.is_empty() && !base {
+            return Ok(());
+        }
+        conduit.say(Handover::Wants { base }).await?;
+        loop {
+            let heard = conduit.hear().await?;
+            let was_all = heard == Handover::Keep;
+            self.take(conduit, heard).await?;
+            if was_all {
+                return Ok(());
+            }
+        }
+    }
+
+    /// As at a first start; all that is in them will be written over.
+    pub async fn make_disks(
+        &self,
+        hypervisor: &dyn Hypervisor,
+        plan: &LaunchPlan,
+    ) -> Result<(), String> {
+        if self.copies.is_empty() {
+            return Ok(());
+        }
+        let mut plan = plan.clone();
+        for disk in &mut plan.volumes {
+            if self.copies.of_volume(disk.volume.id).is_some() {
+                disk.volume.state = VolumeState::Planned;
+            }
+        }
+        hypervisor.prepare(&plan).await.map_err(|error| {
+            if matches!(error, LaunchError::DatastoreFull(_)) {
+                return FULL.to_owned();
+            }
+            format!("the target cannot make its disks: {error}")
+        })
+    }
+
+    /// Says that it is ready, and has the machine take what is written to its disks.
+    pub async fn ready(
+        &self,
+        conduit: &mut Conduit,
+        machine: &dyn RunningVm,
+    ) -> Result<(), String> {
+        if self.copies.is_empty() {
+            return conduit.say(Handover::Ready).await;
+        }
+        let streams = mirroring(machine)?.take(&disks(&self.copies)).await.map_err(not_copied)?;
+        conduit.say(Handover::Ready).await?;
+        conduit.carry(streams);
+        Ok(())
+    }
+
+    /// Anything but a file, or the wish to keep them, is out of turn.
+    pub async fn take(&mut self, conduit: &mut Conduit, heard: Handover) -> Result<(), String> {
+        if heard == Handover::Keep {
+            self.files.keep().await?;
+            return conduit.say(Handover::Kept).await;
+        }
+        let Handover::File { name, offset, bytes } = heard else { return Err(out_of_turn()) };
+        self.files.write(name, offset, bytes).await
+    }
+
+    /// The machine has all.
+    pub async fn close(&self, machine: &dyn RunningVm) -> Result<(), String> {
+        if self.copies.is_empty() {
+            return Ok(());
+        }
+        mirroring(machine)?.has_taken().await.map_err(not_copied)
+    }
+
+    /// The run will never be this host's.
+    pub async fn give_up(self) {
+        let (container, rooms) = (self.settings.container, self.rooms);
+        let removed = off_thread(move || rooms.into_iter().try_for_each(Room::give_up)).await;
+        if let Err(error) = removed {
+            tracing::warn!(%container, %error, "the copy of a volume is left for its clean-up");
+        }
+    }
+}
+
+impl Party {
+    /// The run has come to this host: its copies of volumes can be told from leftovers.
+    pub(super) async fn describe_copies(&self) {
+        let (container, copies) = (self.settings.container, &self.part.order.copies);
+        for disk in &self.settings.volumes {
+            let (volume, disk) = (disk.volume.id, disk.clone());
+            if copies.of_volume(volume).is_some()
+                && let Err(error) = off_thread(move || twins::has_come(&disk)).await
+            {
+                tracing::warn!(%container, %volume, %error, "a volume that came is not described");
+            }
+        }
+    }
+}
+
+/// In the order by which both sides know them.
+fn disks(copies: &Copies) -> Vec<CopiedDisk> {
+    let volumes = copies.volumes.iter().map(|(id, _)| CopiedDisk::Volume(*id));
+    copies.delta.map(|_| CopiedDisk::Delta).into_iter().chain(volumes).collect()
+}
+
+fn all_of(twins: &[Twin], copies: &Copies) -> Result<Vec<Twin>, String> {
+    let are_all = twins.len() == copies.volumes.len();
+    are_all.then(|| twins.to_vec()).ok_or_else(|| "a volume's datastore is not reached".to_owned())
+}
+
+async fn keep(conduit: &mut Conduit) -> Result<(), String> {
+    conduit.say(Handover::Keep).await?;
+    if conduit.hear().await? == Handover::Kept { Ok(()) } else { Err(out_of_turn()) }
+}
+
+fn mirroring(machine: &dyn RunningVm) -> Result<&dyn Mirroring, String> {
+    machine.mirroring().ok_or_else(|| "this hypervisor copies no disks".to_owned())
+}
+
+/// A hypervisor tells of a full datastore only in words.
+fn not_copied(error: MonitorError) -> String {
+    let text = error.to_string();
+    if text.contains("No space left") {
+        FULL.to_owned()
+    } else {
+        format!("a disk is not copied: {text}")
+    }
+}

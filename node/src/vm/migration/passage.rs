@@ -1,0 +1,102 @@
+//! The way between a run and the other node of its migration. A run opens it and holds one end; streams take the
+//! other, on their own thread, and lay the link.
+//!
+//! Promises: each end is taken once; a run that drops its end ends the link, and the other way round.
+
+use super::Part;
+use berth_model::ContainerId;
+use berth_model::handover::Handover;
+use std::sync::Arc;
+use tokio::sync::{mpsc, watch};
+
+/// Messages on their way in each direction.
+const MESSAGES: usize = 16;
+/// Of what the other node gives as a reason.
+const REASON_MAX: usize = 1000;
+
+/// Those of one node that streams have not taken yet. Clones are the same.
+#[derive(Clone, Debug, Default)]
+pub struct Passages(Arc<watch::Sender<Vec<Passage>>>);
+
+#[derive(Debug)]
+pub struct Passage {
+    pub container: ContainerId,
+    pub part: Part,
+    pub conduit: Conduit,
+}
+
+/// One end.
+#[derive(Debug)]
+pub struct Conduit {
+    pub sender: mpsc::Sender<Handover>,
+    pub receiver: mpsc::Receiver<Handover>,
+}
+
+impl Passages {
+    pub(super) fn open(&self, container: ContainerId, part: Part) -> Conduit {
+        let [(out, theirs), (into, ours)] = [(); 2].map(|()| mpsc::channel(MESSAGES));
+        let conduit = Conduit { sender: into, receiver: theirs };
+        self.0.send_modify(|waiting| {
+            waiting.retain(|passage| !passage.conduit.sender.is_closed());
+            waiting.push(Passage { container, part, conduit });
+        });
+        Conduit { sender: out, receiver: ours }
+    }
+
+    /// Waits for one that is `meant`. May be dropped while it waits.
+    pub async fn take(&self, meant: impl Fn(&Passage) -> bool) -> Passage {
+        let mut opened = self.0.subscribe();
+        loop {
+            let mut taken = None;
+            self.0.send_if_modified(|waiting| {
+                waiting.retain(|passage| !passage.conduit.sender.is_closed());
+                taken = waiting.iter().position(&meant).map(|position| waiting.remove(position));
+                false
+            });
+            if let Some(taken) = taken {
+                return taken;
+            }
+            // Its sender is held here.
+            let _ = opened.changed().await;
+        }
+    }
+}
+
+impl PartialEq for Passages {
+    fn eq(&self, other: &Passages) -> bool {
+        Arc::ptr_eq(&self.0, &other.0)
+    }
+}
+
+impl Eq for Passages {}
+
+/// Errors are why the migration is to be given up.
+impl Conduit {
+    pub(super) async fn say(&mut self, said: Handover) -> Result<(), String> {
+        if self.sender.send(said).await.is_ok() {
+            return Ok(());
+        }
+        // It may have said why.
+        loop {
+            self.hear().await?;
+        }
+    }
+
+    /// May be dropped while it waits.
+    pub(super) async fn hear(&mut self) -> Result<Handover, String> {
+        match self.receiver.recv().await {
+            Some(Handover::GivenUp(reason)) => Err(reason.chars().take(REASON_MAX).collect()),
+            Some(heard) => Ok(heard),
+            None => Err("the link between the two hosts broke".to_owned()),
+        }
+    }
+
+    pub fn give_up(self, reason: &str) {
+        // Without room for it, the end of the link says as much.
+        let _ = self.sender.try_send(Handover::GivenUp(reason.to_owned()));
+    }
+}
+
+pub(super) fn out_of_turn() -> String {
+    "a node said what does not belong into a migration".to_owned()
+}

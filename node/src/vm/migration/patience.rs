@@ -1,0 +1,57 @@
+//! When a host gives a migration up of its own accord: it is cancelled, not ordered any more, out of time, or its
+//! run is to end.
+
+use crate::vm::handle::Wishes;
+use berth_model::migration::MigrationOrder;
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+pub(in crate::vm) struct Patience {
+    order: MigrationOrder,
+    began: Instant,
+    wished: watch::Receiver<Wishes>,
+    /// The run is to end.
+    ends: watch::Receiver<bool>,
+}
+
+impl Patience {
+    /// From now on.
+    pub fn new(
+        order: MigrationOrder,
+        wished: watch::Receiver<Wishes>,
+        ends: watch::Receiver<bool>,
+    ) -> Patience {
+        Patience { order, began: Instant::now(), wished, ends }
+    }
+
+    /// Does `work` unless the migration is given up before it is done, and then answers why.
+    pub async fn during<T>(
+        &mut self,
+        work: impl Future<Output = Result<T, String>>,
+    ) -> Result<T, String> {
+        let MigrationOrder { number, seconds, .. } = self.order;
+        let objection = |wishes: &Wishes| {
+            let order = wishes.migration.as_ref().map(|migration| &migration.part.order);
+            match order.filter(|order| order.number == number && !wishes.kill) {
+                None => Some("it is not ordered any more"),
+                Some(order) => order.cancelled.then_some("it was cancelled"),
+            }
+        };
+        let wished = &mut self.wished;
+        let objected = async {
+            let wishes = wished.wait_for(|wishes| objection(wishes).is_some()).await.ok()?;
+            objection(&wishes)
+        };
+        let ends = &mut self.ends;
+        let ended = async { ends.wait_for(|ends| *ends).await.is_ok() };
+        let until = self.began + Duration::from_secs(seconds.into());
+        tokio::select! {
+            biased;
+            Some(reason) = objected => Err(reason.to_owned()),
+            true = ended => Err("the container VM came to its end meanwhile".to_owned()),
+            () = tokio::time::sleep_until(until) => Err(format!("it took more than {seconds} s")),
+            done = work => done,
+        }
+    }
+}

@@ -1,0 +1,164 @@
+//! The target's half of [`berth_model::handover`].
+//!
+//! Promises: the machine that waits is the one that the source has, whatever the order says by now; whoever adopts
+//! the run directory knows that the run may be another's. Does not: write to a disk that is the source's.
+
+use super::luggage::Unpacking;
+use super::passage::out_of_turn;
+use super::{Conduit, Party, Passages, Patience};
+use crate::hypervisor::{Awaiting, GuestStream, Hypervisor, LaunchPlan, RunningVm};
+use crate::vm::VmSettings;
+use crate::vm::records::{self, off_thread};
+use crate::volumes::twins::Twin;
+use berth_model::DatastoreId;
+use berth_model::handover::{AgentLink, Handover, Offer, Shape};
+use berth_model::migration::MigrationCost;
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::io::AsyncWriteExt as _;
+use tokio::time::{Instant, timeout};
+
+/// A source that sends says something several times a second.
+const SILENCE: Duration = Duration::from_secs(30);
+/// The cell hears of the move so much later at most, for the source's account of it.
+const COST_LIMIT: Duration = Duration::from_millis(250);
+/// For a machine that takes no more to have said why.
+const LAST_WORDS: Duration = Duration::from_secs(1);
+
+pub(in crate::vm) struct Receiving {
+    pub passages: Passages,
+    pub patience: Patience,
+    pub hypervisor: Arc<dyn Hypervisor>,
+    /// Where the image's base disk would be on each datastore that this host reaches.
+    pub bases: BTreeMap<DatastoreId, PathBuf>,
+    pub twins: Vec<Twin>,
+}
+
+impl Receiving {
+    /// Until the machine has all of the source's.
+    pub(super) async fn copy(&mut self, party: &mut Party) -> Result<(), String> {
+        let mut unpacking = Unpacking::new(party);
+        let copied = self.copy_with(party, &mut unpacking).await;
+        if copied.is_err() {
+            unpacking.give_up().await;
+        }
+        copied
+    }
+
+    async fn copy_with(
+        &mut self,
+        party: &mut Party,
+        unpacking: &mut Unpacking,
+    ) -> Result<(), String> {
+        let settings = party.settings.clone();
+        let unkept = |error| format!("the target's run directory failed: {error}");
+        let (kept, part) = (settings.clone(), party.part.clone());
+        let keep = move || {
+            std::fs::create_dir_all(&kept.run_directory)?;
+            records::save_part(&kept.run_directory, &part)?;
+            records::save_settings(&kept)
+        };
+        off_thread(keep).await.map_err(unkept)?;
+        let opened = self.passages.open(settings.container, party.part.clone());
+        let conduit = party.conduit.insert(opened);
+        let Handover::Offer(offer) = self.patience.during(conduit.hear()).await? else {
+            return Err(out_of_turn());
+        };
+        let Offer { shape, started_at, log_credit } = *offer;
+        party.log_credit = log_credit;
+        records::save_shape(&settings.run_directory, &shape).map_err(unkept)?;
+        records::save_started(&settings.run_directory, started_at).map_err(unkept)?;
+        let plan = self.plan(&settings, &shape)?;
+        records::save_base(&settings.run_directory, &plan.base).map_err(unkept)?;
+        unpacking.make_room(&self.twins).await?;
+        // In a directory that both reach it may lie already.
+        let lacks_base = plan.base.starts_with(&settings.directory) && !plan.base.exists();
+        self.patience.during(unpacking.fetch_files(conduit, lacks_base)).await?;
+        unpacking.make_disks(self.hypervisor.as_ref(), &plan).await?;
+        let admission = crate::keeper::admit(&settings).await.map_err(|error| error.to_string())?;
+        // Not given up half way, or nobody would have the machine.
+        let awaiting = self.hypervisor.receive(&plan, shape.balloon).await;
+        drop(admission);
+        let Awaiting { machine, state } =
+            awaiting.map_err(|error| format!("the target's machine did not start: {error}"))?;
+        party.machine = Some(machine.clone());
+        let (cost, link) =
+            self.patience.during(fill(conduit, machine.as_ref(), state, unpacking)).await?;
+        (party.cost, party.link) = (cost, Some(link));
+        Ok(())
+    }
+
+    fn plan(&self, settings: &VmSettings, shape: &Shape) -> Result<LaunchPlan, String> {
+        let mut plan = settings.plan();
+        let nodes = plan.numa.len().max(1);
+        if nodes != usize::from(shape.numa_nodes) {
+            let has = shape.numa_nodes;
+            return Err(format!("its guest has {has} NUMA nodes, and was placed on {nodes}"));
+        }
+        if shape.image_datastore != settings.order.image_datastore {
+            let reached = self.bases.get(&shape.image_datastore).cloned();
+            plan.base = reached.unwrap_or_else(|| settings.directory.join(records::BASE_FILE));
+        }
+        let Shape { vcpus, memory, cpu_model, .. } = shape.clone();
+        Ok(LaunchPlan { vcpus, memory, cpu_model, ..plan })
+    }
+}
+
+/// Tells the source that the guest runs, and hears what that took by its clock.
+pub(super) async fn take_leave(mut conduit: Conduit, cost: &mut MigrationCost) {
+    let told = async {
+        conduit.say(Handover::WentOn).await?;
+        conduit.hear().await
+    };
+    if let Ok(Ok(Handover::Cost(told))) = timeout(COST_LIMIT, told).await {
+        *cost = told;
+    }
+}
+
+async fn fill(
+    conduit: &mut Conduit,
+    machine: &dyn RunningVm,
+    mut state: Box<dyn GuestStream>,
+    unpacking: &mut Unpacking,
+) -> Result<(MigrationCost, Box<AgentLink>), String> {
+    unpacking.ready(conduit, machine).await?;
+    let mut taken = 0;
+    let (mut cost, link) = loop {
+        let silent = |_| format!("the source said nothing for {} s", SILENCE.as_secs());
+        let heard = timeout(SILENCE, conduit.hear()).await.map_err(silent)??;
+        if let Handover::Whole { cost, link } = heard {
+            break (cost, link);
+        }
+        let Handover::State(piece) = heard else {
+            unpacking.take(conduit, heard).await?;
+            continue;
+        };
+        if let Err(error) = state.write_all(&piece).await {
+            return Err(failed(machine, &error).await);
+        }
+        taken += piece.len() as u64;
+        conduit.say(Handover::Took(taken)).await?;
+    };
+    let whole = Instant::now();
+    // One that has read all that it needs may have closed it.
+    let _ = state.shutdown().await;
+    if let Err(error) = machine.came_in().await {
+        return Err(failed(machine, &error).await);
+    }
+    unpacking.close(machine).await?;
+    // Should the source not tell it.
+    let since = u64::try_from(whole.elapsed().as_millis()).unwrap_or(u64::MAX);
+    cost.total_ms = cost.total_ms.saturating_add(since);
+    cost.downtime_ms = cost.downtime_ms.saturating_add(since);
+    Ok((cost, link))
+}
+
+async fn failed(machine: &dyn RunningVm, error: &dyn std::error::Error) -> String {
+    match timeout(LAST_WORDS, machine.ended()).await {
+        Ok(ended) if ended.last_words.is_empty() => "the target's machine ended".to_owned(),
+        Ok(ended) => format!("the target's machine ended: {}", ended.last_words),
+        Err(_) => format!("the target's machine does not take the source's: {error}"),
+    }
+}

@@ -1,0 +1,64 @@
+//! What two hypervisors say of the disks that go along, beside all else on the link of their migration.
+//!
+//! Promises: a run hears all else as before, in its order; when it drops its conduit the streams end, so that no
+//! guest's write waits for a migration that was given up. Does not: understand what is said.
+
+use super::Conduit;
+use crate::hypervisor::GuestStream;
+use berth_model::handover::Handover;
+use berth_model::stream::DATA_MAX;
+use futures_util::future::join_all;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, ReadHalf};
+use tokio::sync::mpsc;
+
+impl Conduit {
+    /// From now on each of these is joined to the one at its position on the other host.
+    pub(super) fn carry(&mut self, disks: Vec<Box<dyn GuestStream>>) {
+        let (to_run, ours) = mpsc::channel(self.sender.max_capacity());
+        let mut heard = std::mem::replace(&mut self.receiver, ours);
+        let sender = self.sender.clone();
+        let (readers, mut writers): (Vec<_>, Vec<_>) =
+            disks.into_iter().map(tokio::io::split).unzip();
+        tokio::spawn(async move {
+            let out = async {
+                let each = readers.into_iter().zip(0..=u8::MAX);
+                join_all(each.map(|(reader, position)| pass_out(reader, position, &sender))).await;
+                to_run.closed().await;
+            };
+            let back = async {
+                while let Some(said) = heard.recv().await {
+                    let Handover::Disk { position, bytes } = said else {
+                        drop(to_run.send(said).await);
+                        continue;
+                    };
+                    let Some(writer) = writers.get_mut(usize::from(position)) else { return };
+                    // Of a stream that has ended, its reader tells.
+                    let _ = match bytes.is_empty() {
+                        true => writer.shutdown().await,
+                        false => writer.write_all(&bytes).await,
+                    };
+                }
+            };
+            tokio::select! {
+                () = to_run.closed() => {}
+                () = back => {}
+                () = out => {}
+            }
+        });
+    }
+}
+
+async fn pass_out(
+    mut reader: ReadHalf<Box<dyn GuestStream>>,
+    position: u8,
+    sender: &mpsc::Sender<Handover>,
+) {
+    let mut buffer = vec![0; DATA_MAX];
+    loop {
+        let count = reader.read(&mut buffer).await.unwrap_or(0);
+        let said = Handover::Disk { position, bytes: buffer[..count].to_vec() };
+        if sender.send(said).await.is_err() || count == 0 {
+            return;
+        }
+    }
+}

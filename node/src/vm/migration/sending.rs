@@ -1,0 +1,207 @@
+//! The source's half of [`berth_model::handover`].
+//!
+//! Promises: the target hears that it has all only when this machine stays halted by itself, and what it wrote has
+//! left this host; little is on its way at any time, for a halted guest waits for all of that.
+
+use super::luggage::Packing;
+use super::passage::out_of_turn;
+use super::{Conduit, Party, Passages, Patience, leave};
+use crate::hypervisor::{GuestStream, MonitorError, RunningVm};
+use crate::vm::guest_link::Request;
+use crate::vm::records::{self, off_thread};
+use crate::vm::{VmFacts, VmSettings};
+use crate::volumes::twins::Twin;
+use berth_model::handover::{Handover, Offer, Shape};
+use berth_model::migration::{MigrationCost, MigrationNumber, MigrationOrder};
+use berth_model::stream::DATA_MAX;
+use berth_model::{Bytes, Fact, Timestamp};
+use std::convert::Infallible;
+use std::time::Duration;
+use tokio::io::AsyncReadExt as _;
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::{Instant, timeout};
+
+/// Bytes that the target has not taken yet. A quarter of it did not shorten the halt, and nearly doubled the copy.
+const WINDOW: u64 = 1 << 20;
+/// The guest may be halted for as long as the target says nothing.
+pub(super) const SILENCE: Duration = Duration::from_secs(10);
+/// Between two words to the cell of how far it is; most are over before the first.
+const TELL: Duration = Duration::from_secs(2);
+/// For the link to the agent.
+const AGENT_LIMIT: Duration = Duration::from_secs(2);
+
+pub(in crate::vm) struct Sending {
+    pub passages: Passages,
+    pub patience: Patience,
+    pub requests: mpsc::Sender<Request>,
+    pub started_at: Timestamp,
+    pub log_credit: u64,
+    pub twins: Vec<Twin>,
+    pub facts: VmFacts,
+}
+
+impl Sending {
+    /// Until the target says that the guest runs there.
+    pub(super) async fn copy(&mut self, party: &mut Party) -> Result<(), String> {
+        let Sending { passages, patience, requests, started_at, log_credit, twins, facts } = self;
+        let (mut packing, order) = (Packing::new(party), party.part.order.clone());
+        let (began, settings) = (Instant::now(), party.settings.clone());
+        let machine = party.machine.clone().ok_or("the source's machine is gone")?;
+        let kept = records::save_part(&settings.run_directory, &party.part)
+            .and_then(|()| records::shape(&settings.run_directory));
+        let shape = kept.map_err(|error| format!("the source's run directory failed: {error}"))?;
+        let conduit = party.conduit.insert(passages.open(settings.container, party.part.clone()));
+        let (bandwidth, cost) = (party.part.order.bandwidth, &mut party.cost);
+        let work = async {
+            let shape = match shape {
+                Some(shape) => shape,
+                None => shape_of(&settings, machine.as_ref()).await.map_err(failed)?,
+            };
+            let offer = Offer { shape, started_at: *started_at, log_credit: *log_credit };
+            conduit.say(Handover::Offer(Box::new(offer))).await?;
+            // Only a link to an agent that was met can be handed over.
+            let _ = ask(requests, Request::Sample).await;
+            packing.send_files(conduit, twins).await?;
+            packing.mirror(conduit, machine.as_ref()).await?;
+            let mut state = machine.send(bandwidth).await.map_err(failed)?;
+            let gone_out = async { machine.gone_out().await.map_err(failed) };
+            let switched = packing.switch_over(machine.as_ref());
+            let (sent, halted_at, ()) =
+                tokio::try_join!(pour(&mut state, conduit), gone_out, switched)?;
+            packing.send_log(conduit, None).await?;
+            let (link, pushed) = tokio::join!(ask(requests, Request::HandOver), push(&settings));
+            pushed.map_err(|error| format!("the source's datastore failed: {error}"))?;
+            let link = link.map(Box::new).ok_or("the source has no link to the guest's agent")?;
+            let until_now = || MigrationCost {
+                total_ms: u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX),
+                downtime_ms: crate::clock::now().0.saturating_sub(halted_at.0),
+                sent,
+            };
+            *cost = until_now();
+            let whole = Handover::Whole { cost: *cost, link };
+            timeout(SILENCE, hand_over(conduit, whole, &settings, &order))
+                .await
+                .map_err(|_| silent())??;
+            *cost = until_now();
+            conduit.say(Handover::Cost(*cost)).await
+        };
+        tokio::select! {
+            done = patience.during(work) => done?,
+            never = tell_progress(machine.as_ref(), &settings, order.number, facts) => match never {},
+        }
+        party.conduit = None;
+        Ok(())
+    }
+}
+
+async fn tell_progress(
+    machine: &dyn RunningVm,
+    settings: &VmSettings,
+    number: MigrationNumber,
+    facts: &VmFacts,
+) -> Infallible {
+    let (container, memory) = (settings.container, settings.order.spec.demand.memory_class());
+    loop {
+        tokio::time::sleep(TELL).await;
+        if let Some(progress) = machine.progress(memory).await {
+            // The next says more.
+            let _ = facts.try_send(Fact::VmMoving { container, number, progress });
+        }
+    }
+}
+
+/// Of a machine that was started on this host.
+async fn shape_of(settings: &VmSettings, machine: &dyn RunningVm) -> Result<Shape, MonitorError> {
+    let plan = settings.plan();
+    Ok(Shape {
+        vcpus: plan.vcpus,
+        memory: plan.memory,
+        numa_nodes: u16::try_from(plan.numa.len().max(1)).unwrap_or(u16::MAX),
+        cpu_model: plan.cpu_model,
+        balloon: machine.has_balloon().await?,
+        image_datastore: settings.order.image_datastore,
+    })
+}
+
+/// Until the machine's state ends; answers how much that was.
+async fn pour(state: &mut Box<dyn GuestStream>, conduit: &mut Conduit) -> Result<Bytes, String> {
+    let (mut sent, mut taken) = (0, 0);
+    let mut buffer = vec![0; DATA_MAX];
+    loop {
+        let has_room = sent - taken < WINDOW;
+        tokio::select! {
+            biased;
+            heard = conduit.hear() => {
+                let Handover::Took(all) = heard? else { return Err(out_of_turn()) };
+                taken = all.min(sent);
+            }
+            read = state.read(&mut buffer), if has_room => {
+                let count = read.map_err(|error| failed(MonitorError::Io(error)))?;
+                if count == 0 {
+                    return Ok(Bytes(sent));
+                }
+                sent += count as u64;
+                let piece = Handover::State(buffer[..count].to_vec());
+                timeout(SILENCE, conduit.say(piece)).await.map_err(|_| silent())??;
+            }
+            () = tokio::time::sleep(SILENCE), if !has_room => return Err(silent()),
+        }
+    }
+}
+
+async fn hand_over(
+    conduit: &mut Conduit,
+    whole: Handover,
+    settings: &VmSettings,
+    order: &MigrationOrder,
+) -> Result<(), String> {
+    conduit.say(whole).await?;
+    loop {
+        let heard = conduit.hear().await?;
+        if heard == Handover::WentOn {
+            return Ok(());
+        }
+        if heard == Handover::HasAll {
+            leave::grant(conduit, settings, order).await?;
+            continue;
+        }
+        let Handover::Took(_) = heard else { return Err(out_of_turn()) };
+    }
+}
+
+/// Has what the machine wrote through this host's cache reach the datastore: a network file system sees to that when a
+/// file is closed, and any other has no need of it.
+async fn push(settings: &VmSettings) -> std::io::Result<()> {
+    let plan = settings.plan();
+    off_thread(move || {
+        for path in [plan.log, plan.delta] {
+            match std::fs::File::options().append(true).open(path) {
+                Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(error),
+                Ok(_) | Err(_) => {}
+            }
+        }
+        Ok(())
+    })
+    .await
+}
+
+/// What the link to the agent answers in time.
+async fn ask<T>(
+    requests: &mpsc::Sender<Request>,
+    request: impl FnOnce(oneshot::Sender<T>) -> Request,
+) -> Option<T> {
+    let (answer, answered) = oneshot::channel();
+    let asking = async {
+        requests.send(request(answer)).await.ok()?;
+        answered.await.ok()
+    };
+    timeout(AGENT_LIMIT, asking).await.ok().flatten()
+}
+
+fn failed(error: MonitorError) -> String {
+    format!("the source's machine cannot be sent: {error}")
+}
+
+pub(super) fn silent() -> String {
+    format!("the target said nothing for {} s", SILENCE.as_secs())
+}

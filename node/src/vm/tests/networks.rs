@@ -1,0 +1,212 @@
+//! NICs of container VMs, as far as their guests are told of them.
+
+use super::leases::Leases;
+use super::*;
+use berth_model::guest::{GuestLease, GuestNic};
+use berth_model::network::Outer;
+use berth_model::{
+    Attachments, Confinement, Meta, Network, NetworkId, Nic, Rates, Subnet, Timestamp, Trust,
+};
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr};
+
+fn network(number: u8, internal: bool) -> Network {
+    let address = Ipv4Addr::new(172, number, 0, 0);
+    let subnet = Subnet { address, prefix: 16 };
+    Network {
+        id: NetworkId::from_bytes([number; 32]),
+        name: format!("network-{number}"),
+        subnet,
+        gateway: Ipv4Addr::new(172, number, 0, 1),
+        range: subnet,
+        reserved: Default::default(),
+        internal,
+        mtu: 1400,
+        planned: false,
+        options: Default::default(),
+        meta: Meta {
+            endpoint: EndpointId::SYSTEM,
+            created: 1,
+            modified: 1,
+            created_at: Timestamp(1),
+            labels: Default::default(),
+        },
+        number: number.into(),
+        trust: Trust::Open,
+        subnet6: None,
+        outer: None,
+    }
+}
+
+/// On each of them, in this order of slots.
+fn attached(networks: &[Network]) -> Attachments {
+    let nics = (0..).zip(networks).map(|(slot, network)| {
+        let address = Ipv4Addr::from_bits(network.gateway.to_bits() + 1);
+        Nic {
+            network: network.id,
+            address,
+            fixed: false,
+            mac: berth_model::network::mac_of(address),
+            slot,
+            aliases: vec![],
+            links: vec![],
+            priority: 0,
+            found: Some(Arc::new(network.clone())),
+            rates: Rates::default(),
+            trust: None,
+        }
+    });
+    Attachments { nics: nics.collect(), ..Attachments::default() }
+}
+
+#[test]
+fn a_guest_asks_the_gateway_that_it_goes_out_by() {
+    let (inner, outer) = (network(18, true), network(19, false));
+    let spec = scripted("true");
+    for (networks, way_out, asked) in [
+        (vec![inner.clone(), outer.clone()], Some(&outer), Some(&outer)),
+        (vec![inner.clone()], None, Some(&inner)),
+        (vec![], None, None),
+    ] {
+        let nics = guest_spec::guest_nics(&spec, &attached(&networks), &Leases::default());
+        assert_eq!(nics.nics.len(), networks.len());
+        let gateways: Vec<Ipv4Addr> = nics.nics.iter().filter_map(|nic| nic.gateway).collect();
+        assert_eq!(
+            gateways,
+            way_out.map(|network| network.gateway).into_iter().collect::<Vec<_>>()
+        );
+        let dns: Vec<IpAddr> = asked.map(|network| network.gateway.into()).into_iter().collect();
+        assert_eq!(nics.dns, dns);
+    }
+}
+
+#[test]
+fn a_guest_asks_name_servers_on_its_networks_itself_after_the_gateway() {
+    let attachments = attached(&[network(18, false)]);
+    let mut spec = scripted("true");
+    for (named, asked) in [
+        ("192.0.2.53", "172.18.0.1"),
+        ("172.18.0.1", "172.18.0.1"),
+        ("127.0.0.1", "172.18.0.1 127.0.0.1"),
+        ("192.0.2.53 172.18.0.9 192.0.2.54", "172.18.0.1 172.18.0.9 192.0.2.54"),
+    ] {
+        spec.dns = named.split(' ').map(str::to_owned).collect();
+        let told = guest_spec::guest_nics(&spec, &attachments, &Leases::default()).dns;
+        let told: Vec<String> = told.iter().map(IpAddr::to_string).collect();
+        assert_eq!(told.join(" "), asked, "{named}");
+    }
+}
+
+/// One of the building, whose names this server knows.
+fn container_network(number: u8, dhcp: bool) -> Network {
+    let outer = Outer { uplink: "lan".to_owned(), dhcp, dns: vec![resolver(number)] };
+    Network { outer: Some(outer), ..network(number, false) }
+}
+
+fn resolver(number: u8) -> IpAddr {
+    Ipv4Addr::new(172, number, 0, 53).into()
+}
+
+#[test]
+fn on_networks_of_the_building_alone_a_guest_asks_their_name_servers() {
+    let (ours, lan, other) =
+        (network(18, true), container_network(19, false), container_network(20, false));
+    let mut spec = scripted("true");
+    let asked = |spec: &ContainerSpec, networks: &[&Network]| {
+        let networks: Vec<Network> = networks.iter().copied().cloned().collect();
+        guest_spec::guest_nics(spec, &attached(&networks), &Leases::default()).dns
+    };
+    assert_eq!(asked(&spec, &[&lan, &other]), [resolver(19), resolver(20)]);
+    assert_eq!(asked(&spec, &[&lan, &ours]), [IpAddr::from(ours.gateway)]);
+    spec.dns = vec!["192.0.2.53".to_owned()];
+    assert_eq!(asked(&spec, &[&lan]), [IpAddr::from([192, 0, 2, 53])]);
+}
+
+#[test]
+fn neighbours_are_asked_for_before_search_domains_are_tried() {
+    let mut spec = scripted("true");
+    let options = |spec: &ContainerSpec, network: Network| {
+        guest_spec::guest_nics(spec, &attached(&[network]), &Leases::default()).dns_options
+    };
+    let bridge = Network { name: "bridge".to_owned(), ..network(17, false) };
+    let nothing: [&str; 0] = [];
+    assert_eq!(options(&spec, bridge), nothing);
+    assert_eq!(options(&spec, container_network(19, false)), nothing);
+    assert_eq!(options(&spec, network(18, true)), ["ndots:0"]);
+    let own = Confinement { dns_options: vec!["ndots:2".to_owned()], ..Confinement::default() };
+    spec.confinement = Some(Box::new(own));
+    assert_eq!(options(&spec, network(18, true)), ["ndots:2"]);
+}
+
+#[test]
+fn an_ipv6_address_follows_from_the_other() {
+    let subnet6 = Some("fd00:1::/64".parse().unwrap());
+    let networks = [Network { subnet6, ..network(18, false) }, network(19, true)];
+    let told = guest_spec::guest_nics(&scripted("true"), &attached(&networks), &Leases::default());
+    let [first, second] = told.nics.try_into().unwrap();
+    assert_eq!(first.address6, Some(("fd00:1::ac12:2".parse().unwrap(), 64)));
+    assert_eq!(first.gateway6, Some("fd00:1::ac12:1".parse().unwrap()));
+    assert_eq!((second.address6, second.gateway6), (None, None));
+}
+
+#[test]
+fn a_guest_gets_a_nic_once_a_server_has_given_it_an_address() {
+    let mut attachments = attached(&[network(18, false), container_network(19, true)]);
+    attachments.nics[1].address = Ipv4Addr::UNSPECIFIED;
+    let (mut leases, spec) = (Leases::default(), scripted("true"));
+    let told = |leases: &Leases, attachments: &Attachments| -> Vec<GuestNic> {
+        guest_spec::guest_nics(&spec, attachments, leases).nics
+    };
+    let slots = |nics: &[GuestNic]| nics.iter().map(|nic| nic.slot).collect::<Vec<u8>>();
+    assert_eq!(slots(&told(&leases, &attachments)), [0]);
+
+    let nic = attachments.nics[1].clone();
+    assert_eq!(leases.missing(&attachments), [&nic]);
+    let lease = GuestLease { server: Ipv4Addr::new(172, 19, 0, 1), seconds: 600 };
+    for (address, is_taken) in
+        [([10, 0, 0, 7], false), ([172, 19, 0, 1], false), ([172, 19, 0, 7], true)]
+    {
+        assert_eq!(leases.add(&nic, address.into(), lease), is_taken, "{address:?}");
+    }
+    let nics = told(&leases, &attachments);
+    assert_eq!(slots(&nics), [0, 1]);
+    assert_eq!((nics[1].address, nics[1].lease), ([172, 19, 0, 7].into(), Some(lease)));
+    assert_eq!(leases.fill(&attachments).nics[1].address, nics[1].address);
+
+    // The next node knows the address from the cell, and the guest for how long it has it.
+    let attachments = leases.fill(&attachments);
+    let next = told(&Leases::of_running(&attachments), &attachments);
+    let unknown = GuestLease { server: Ipv4Addr::UNSPECIFIED, seconds: 0 };
+    assert_eq!(next[1], GuestNic { lease: Some(unknown), ..nics[1] });
+
+    leases.keep(&attached(&[network(18, false)]));
+    assert_eq!(leases, Leases::default());
+}
+
+#[actix_rt::test]
+async fn a_container_joins_and_leaves_networks_while_it_runs_also_under_the_next_node() {
+    let mut bench = Bench::new("forever");
+    let [first, second] = [18, 19].map(|number| network(number, false));
+    let ids = |networks: &[&Network]| networks.iter().map(|it| it.id).collect::<BTreeSet<_>>();
+    let mut settings = bench.settings();
+    let network = NetworkMode::Attached(Box::new(attached(std::slice::from_ref(&first))));
+    settings.order.spec = ContainerSpec { network, ..scripted("forever") }.into();
+    let (hypervisor, tell, metrics) =
+        (bench.hypervisor.clone(), bench.tell.clone(), bench.metrics.clone());
+    let handle =
+        start(settings.clone(), hypervisor.clone(), networks(), tell.clone(), metrics.clone());
+    bench.started().await;
+    handle.await_nics(&ids(&[&first])).await.unwrap();
+    handle.attach(&attached(&[first.clone(), second.clone()]));
+    handle.await_nics(&ids(&[&first, &second])).await.unwrap();
+    drop(handle);
+
+    let handle = adopt(settings, hypervisor, networks(), tell, metrics);
+    bench.started().await;
+    handle.attach(&attached(&[]));
+    handle.await_nics(&ids(&[])).await.unwrap();
+    assert_eq!(handle.await_nics(&ids(&[&first])).await, Err(VmError::Silent));
+    handle.kill();
+    bench.exited().await;
+    bench.over(&handle).await;
+}

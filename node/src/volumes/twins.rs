@@ -1,0 +1,98 @@
+//! A volume that goes along with a migration, and so lies on two datastores for a while.
+//!
+//! ```text
+//!  source: `leaving`, a link that names the other datastore ───────────► cleared, if the cell has it there
+//!  target: a directory with the owner ─► the disk is mirrored ─► `volume.json`, once the run has come
+//! ```
+//! Promises: which of the two is the volume the cell says, and no file; so whoever clears the other needs neither
+//! host of the migration. A copy is nobody's to adopt until it is the volume. Blocks on datastores.
+
+use super::turn::Turn;
+use super::{DESCRIPTION_FILE, delete, describe_in, disks, make_directory, moving};
+use crate::datastore::{Datastore, Reached, sync_directory};
+use crate::hypervisor::VolumeDisk;
+use berth_model::migration::Copies;
+use berth_model::{ContainerSpec, DatastoreId, VolumePlace};
+use std::fs;
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+
+const LEAVING_LINK: &str = "leaving";
+
+/// This host's one of the two.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Twin {
+    pub disk: VolumeDisk,
+    datastore: Arc<Datastore>,
+    /// Of the copy.
+    to: DatastoreId,
+}
+
+/// A directory for a copy, in which nobody else works as long as this is held.
+#[derive(Debug)]
+pub struct Room {
+    twin: Twin,
+    turn: Turn,
+}
+
+/// Those of `spec` that are copied; none if this host does not reach all of its volumes.
+pub fn of(reached: &Reached, spec: &ContainerSpec, copies: &Copies) -> Vec<Twin> {
+    let twin = |disk: VolumeDisk| {
+        let to = copies.of_volume(disk.volume.id)?;
+        Some(Twin { datastore: reached.get(&disk.volume.datastore()?)?.clone(), disk, to })
+    };
+    disks(reached, spec).unwrap_or_default().into_iter().filter_map(twin).collect()
+}
+
+/// The copy is the volume. Repeating it is harmless, also after that has gone elsewhere.
+pub fn has_come(disk: &VolumeDisk) -> io::Result<()> {
+    if disk.path().try_exists()? && !disk.directory.join(DESCRIPTION_FILE).try_exists()? {
+        describe_in(&disk.directory, disk.volume.clone())?;
+    }
+    Ok(())
+}
+
+/// Whether what lies in `directory` was copied to `home`.
+pub(super) fn has_left(directory: &Path, home: DatastoreId) -> io::Result<bool> {
+    match fs::read_link(directory.join(LEAVING_LINK)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+        named => Ok(named? == Path::new(&home.to_string())),
+    }
+}
+
+impl Twin {
+    /// Before anything of it is sent. It takes no block, so a volume can leave a datastore that is full.
+    pub fn leaves(&self) -> io::Result<()> {
+        let directory = &self.disk.directory;
+        super::remove_files(directory, |name| name == LEAVING_LINK)?;
+        std::os::unix::fs::symlink(self.to.to_string(), directory.join(LEAVING_LINK))?;
+        sync_directory(directory)
+    }
+
+    /// An empty directory, unless a volume is there.
+    pub fn make_room(self) -> io::Result<Room> {
+        let VolumeDisk { volume, directory, .. } = &self.disk;
+        let refused = |why| io::Error::other(format!("{} {why}", directory.display()));
+        let VolumePlace::Disk { folder, .. } = &volume.place else {
+            return Err(refused("is no disk"));
+        };
+        let turn = Turn::take(&self.datastore, folder, volume.id)?;
+        let turn = turn.ok_or_else(|| refused("is being worked on"))?;
+        if moving::is_whole(directory)? {
+            return Err(refused("holds a volume already; adopt or delete it"));
+        }
+        delete(self.datastore.throw_away(directory)?)?;
+        make_directory(directory)?;
+        Ok(Room { twin: self, turn })
+    }
+}
+
+impl Room {
+    /// Of a copy that will never be the volume: the cell's clean-up may have been here before it was made.
+    pub fn give_up(self) -> io::Result<()> {
+        delete(self.twin.datastore.throw_away(&self.twin.disk.directory)?)?;
+        self.turn.end();
+        Ok(())
+    }
+}

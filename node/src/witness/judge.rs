@@ -1,0 +1,164 @@
+//! What a witness makes of its readings of one lease.
+//!
+//! ```text
+//!            first reading           it changed
+//!  Missing ────────────────► Stale ─────────────► Renewed
+//!     ▲                        │   ◄───────────── not within 3 s
+//!     │ none, or no answer     ▼ the same for as long as it lasts
+//!     └── from any state     Ended
+//! ```
+//!
+//! Promises: a lease has ended only by a reading that began a whole lease after one with the same counter had
+//! come back, and by clocks whose rates differ by 2 %. Time that passes without a reading proves nothing. Pure.
+
+use crate::keeper::decide::Millis;
+use berth_model::availability::FenceNumber;
+use berth_model::availability::witness::{LeaseSeen, Sighting, Standing};
+use berth_model::{DatastoreId, HostId};
+
+/// By how much this host's clock may be faster than another's.
+const RATE_BOUND_PERCENT: u64 = 2;
+/// What is older says nothing of the present; a reading that takes longer hangs.
+pub const FRESH: Millis = 3_000;
+
+/// What stood in a lease.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Reading {
+    /// Another with each renewal.
+    pub counter: u64,
+    pub lease_ms: Millis,
+    pub standing: Standing,
+    pub obeyed: Vec<FenceNumber>,
+}
+
+#[derive(Clone, Debug, Default)]
+pub struct Judge {
+    last: Option<Last>,
+}
+
+#[derive(Clone, Debug)]
+struct Last {
+    began: Millis,
+    fence: Option<FenceNumber>,
+    lease: Option<Seen>,
+}
+
+#[derive(Clone, Debug)]
+struct Seen {
+    reading: Reading,
+    /// It was written before then.
+    since: Millis,
+    /// And after then, if another was seen before.
+    changed: Option<Millis>,
+}
+
+impl Judge {
+    /// A reading took from `began` to `ended`, and `fence` was on the datastore before. `None` if there was no
+    /// lease, or none that could be read.
+    pub fn read(
+        &mut self,
+        began: Millis,
+        ended: Millis,
+        fence: Option<FenceNumber>,
+        reading: Option<Reading>,
+    ) {
+        // What held this reading up may hold the keeper up too: it gets all its time anew.
+        let hung = ended.saturating_sub(began) > FRESH;
+        let before = self.last.take().filter(|_| !hung);
+        let before = before.and_then(|last| Some((last.began, last.lease?)));
+        let lease = reading.map(|reading| match before {
+            Some((_, seen)) if seen.reading == reading => seen,
+            Some((at, _)) => Seen { reading, since: ended, changed: Some(at) },
+            None => Seen { reading, since: ended, changed: None },
+        });
+        self.last = Some(Last { began, fence, lease });
+    }
+
+    /// What is to be told now; `None` before the first reading.
+    pub fn sighting(&self, host: HostId, datastore: DatastoreId, now: Millis) -> Option<Sighting> {
+        let Last { began, fence, lease } = self.last.as_ref()?;
+        let is_fresh = |then: Millis| now.saturating_sub(then) <= FRESH;
+        let seen = lease.as_ref().filter(|_| is_fresh(*began));
+        let lease = seen.map_or(LeaseSeen::Missing, |seen| {
+            let lease_ms = seen.reading.lease_ms;
+            let lasts = lease_ms.saturating_mul(100 + RATE_BOUND_PERCENT).div_ceil(100);
+            if began.saturating_sub(seen.since) >= lasts.max(lease_ms) {
+                LeaseSeen::Ended
+            } else if seen.changed.is_some_and(is_fresh) {
+                LeaseSeen::Renewed(seen.reading.standing)
+            } else {
+                LeaseSeen::Stale
+            }
+        });
+        let obeyed =
+            seen.zip(*fence).is_some_and(|(seen, fence)| seen.reading.obeyed.contains(&fence));
+        Some(Sighting { host, datastore, lease, fence: *fence, obeyed })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use berth_model::Incarnation;
+
+    const FENCE: FenceNumber = FenceNumber { incarnation: Incarnation(0), count: 1 };
+
+    fn reading(counter: u64) -> Option<Reading> {
+        Some(Reading { counter, lease_ms: 10_000, standing: Standing::Isolated, obeyed: vec![] })
+    }
+
+    fn sighting(judge: &Judge, now: Millis) -> Sighting {
+        judge.sighting(HostId::from_bytes([1; 16]), DatastoreId::from_bytes([2; 16]), now).unwrap()
+    }
+
+    /// After readings of (began, ended, counter), of which 0 finds none.
+    fn check(readings: &[(Millis, Millis, u64)], now: Millis) -> LeaseSeen {
+        let mut judge = Judge::default();
+        for (began, ended, counter) in readings {
+            judge.read(*began, *ended, None, reading(*counter).filter(|_| *counter > 0));
+        }
+        sighting(&judge, now).lease
+    }
+
+    #[test]
+    fn a_lease_has_ended_when_it_was_the_same_for_as_long_as_it_lasts_and_a_little_more() {
+        assert_eq!(check(&[(0, 50, 1)], 50), LeaseSeen::Stale);
+        assert_eq!(check(&[(0, 50, 1), (10_249, 11_000, 1)], 11_000), LeaseSeen::Stale);
+        assert_eq!(check(&[(0, 50, 1), (10_250, 10_251, 1)], 10_251), LeaseSeen::Ended);
+        assert_eq!(
+            check(&[(0, 50, 1), (99, 99, 0), (10_250, 10_251, 1)], 10_251),
+            LeaseSeen::Stale
+        );
+    }
+
+    #[test]
+    fn a_lease_is_renewed_only_while_its_change_is_recent() {
+        let renewed = LeaseSeen::Renewed(Standing::Isolated);
+        assert_eq!(check(&[(0, 1, 1), (250, 251, 2)], 251), renewed);
+        assert_eq!(check(&[(0, 1, 1), (250, 251, 2), (3_250, 3_251, 2)], 3_251), LeaseSeen::Stale);
+        assert_eq!(check(&[(0, 1, 1), (9_000, 9_001, 2)], 9_001), LeaseSeen::Stale);
+    }
+
+    #[test]
+    fn a_witness_whose_readings_hang_never_says_ended() {
+        assert_eq!(check(&[(0, 1, 1)], 60_000), LeaseSeen::Missing);
+        assert_eq!(check(&[(0, 1, 1), (11_000, 11_001, 1)], 60_000), LeaseSeen::Missing);
+        let back = [(0, 1, 1), (250, 60_000, 1), (60_001, 60_002, 1)];
+        assert_eq!(check(&back, 60_002), LeaseSeen::Stale);
+    }
+
+    #[test]
+    fn the_fence_of_a_dead_host_takes_one_reading_and_only_its_own_obedience_counts() {
+        let mut judge = Judge::default();
+        judge.read(0, 1, None, reading(1));
+        judge.read(11_000, 11_001, Some(FENCE), reading(1));
+        let seen = sighting(&judge, 11_001);
+        assert_eq!((seen.lease, seen.fence, seen.obeyed), (LeaseSeen::Ended, Some(FENCE), false));
+        for (count, obeyed) in [(2, false), (1, true)] {
+            let told = vec![FenceNumber { count, ..FENCE }];
+            let reading = reading(2).map(|reading| Reading { obeyed: told, ..reading });
+            judge.read(12_000, 12_001, Some(FENCE), reading);
+            assert_eq!(sighting(&judge, 12_001).obeyed, obeyed);
+        }
+    }
+}

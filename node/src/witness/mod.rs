@@ -1,0 +1,224 @@
+//! The witness: reads the leases of hosts that the leader does not hear, and writes fences for them.
+//!
+//! ```text
+//!  leader ─ Watch ─► one thread a lease: write the fence, read the lease ─► judge ─ Sightings ─► leader
+//! ```
+//!
+//! Promises: a fence that is told was on the datastore before the reading that is told with it; a datastore that
+//! hangs holds up one thread for each lease, and nothing else; what was seen of a lease is kept for as long as it
+//! is watched, whatever its fence. Does not: decide anything; the leader does.
+
+pub mod judge;
+
+use crate::clock::since_boot_ms;
+use crate::datastore::{Datastore, ReachedReader};
+use crate::keeper::decide::Millis;
+use crate::keeper::{fences, lease};
+use crate::session::Contact;
+use berth_metrics::fencing::FencingMetrics;
+use berth_model::availability::FenceNumber;
+use berth_model::availability::witness::{Fence, LeaseSeen, Sighting, Watched};
+use berth_model::{DatastoreId, HostId};
+use judge::{FRESH, Judge, Reading};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::mpsc::{SyncSender, sync_channel};
+use std::time::Duration;
+use tokio::sync::{mpsc, watch};
+
+/// Between readings.
+const PERIOD: Duration = Duration::from_millis(250);
+/// What has not changed is told again after so long: each fourth period.
+const TELL_AGAIN: Millis = 900;
+/// Readings on their way from the threads, which wait where it is full.
+const ANSWERS: usize = 256;
+
+type Key = (HostId, DatastoreId);
+
+/// Runs for as long as the session does. `tell` answers whether the sightings are on their way.
+pub async fn run(
+    mut contact: watch::Receiver<Contact>,
+    datastores: ReachedReader,
+    metrics: FencingMetrics,
+    tell: impl Fn(Vec<Sighting>) -> bool,
+) {
+    let (answers, mut answered) = mpsc::channel(ANSWERS);
+    let mut witness = Witness { leases: BTreeMap::new(), answers, metrics };
+    let mut clock = tokio::time::interval(PERIOD);
+    clock.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
+    let (mut told, mut told_at) = (Vec::new(), 0);
+    contact.mark_changed();
+    loop {
+        tokio::select! {
+            changed = contact.changed() => {
+                if changed.is_err() {
+                    return;
+                }
+                let watch = contact.borrow_and_update().watch.clone();
+                witness.follow(watch.as_ref().map_or(&[], |watch| &watch.watched));
+            }
+            _ = clock.tick(), if !witness.leases.is_empty() => {
+                witness.leases.values_mut().for_each(|lease| lease.is_due = true);
+            }
+            Some(answer) = answered.recv() => witness.take(answer),
+        }
+        witness.read(&datastores);
+        let now = since_boot_ms();
+        let sightings = witness.sightings(now);
+        let is_due = sightings != told || now >= told_at + TELL_AGAIN;
+        if is_due && (sightings.is_empty() || tell(sightings.clone())) {
+            for new in sightings.iter().filter(|sighting| !told.contains(*sighting)) {
+                let Sighting { host, datastore, lease, fence, obeyed } = new;
+                tracing::info!(%host, %datastore, ?lease, ?fence, obeyed, "lease of another host");
+            }
+            (told, told_at) = (sightings, now);
+        }
+    }
+}
+
+struct Witness {
+    leases: BTreeMap<Key, Followed>,
+    answers: mpsc::Sender<Answer>,
+    metrics: FencingMetrics,
+}
+
+/// One lease. It stays while its thread hangs, so that there never is a second one for it.
+struct Followed {
+    /// `None` once the leader has lost interest.
+    watched: Option<Watched>,
+    since: Millis,
+    judge: Judge,
+    /// The fence that is known to be there.
+    written: Option<FenceNumber>,
+    errands: Option<SyncSender<Errand>>,
+    is_due: bool,
+    is_busy: bool,
+    /// As it was logged.
+    trouble: Option<String>,
+}
+
+struct Errand {
+    datastore: Arc<Datastore>,
+    fence: Option<Fence>,
+}
+
+struct Answer {
+    key: Key,
+    written: Option<FenceNumber>,
+    began: Millis,
+    ended: Millis,
+    reading: Option<Reading>,
+    trouble: Option<String>,
+}
+
+impl Witness {
+    fn follow(&mut self, all: &[Watched]) {
+        self.leases.values_mut().for_each(|lease| lease.watched = None);
+        for watched in all {
+            let new = || Followed {
+                watched: None,
+                since: since_boot_ms(),
+                judge: Judge::default(),
+                written: None,
+                errands: None,
+                is_due: true,
+                is_busy: false,
+                trouble: None,
+            };
+            let lease = self.leases.entry((watched.host, watched.datastore)).or_insert_with(new);
+            lease.written = lease.written.filter(|written| {
+                watched.fence.as_ref().is_some_and(|fence| fence.number == *written)
+            });
+            lease.is_due |= watched.fence.is_some() && lease.written.is_none();
+            lease.watched = Some(watched.clone());
+        }
+        self.metrics.watched.set(i64::try_from(all.len()).unwrap_or(i64::MAX));
+    }
+
+    fn take(&mut self, answer: Answer) {
+        let Some(lease) = self.leases.get_mut(&answer.key) else { return };
+        let (host, datastore) = answer.key;
+        if let Some(fence) = answer.written {
+            tracing::warn!(%host, %datastore, %fence, "fence is written");
+            self.metrics.fences_written.inc();
+            lease.written = Some(fence);
+        }
+        if let Some(trouble) = &answer.trouble {
+            self.metrics.witness_failures.inc();
+            if lease.trouble.as_ref() != Some(trouble) {
+                tracing::error!(%host, %datastore, trouble, "cannot bear witness");
+            }
+        }
+        lease.judge.read(answer.began, answer.ended, lease.written, answer.reading);
+        (lease.is_busy, lease.trouble) = (false, answer.trouble);
+    }
+
+    /// Begins the readings that are due.
+    fn read(&mut self, datastores: &ReachedReader) {
+        self.leases.retain(|_, lease| lease.watched.is_some() || lease.is_busy);
+        for (key, lease) in &mut self.leases {
+            let Some(watched) = lease.watched.as_ref().filter(|_| lease.is_due && !lease.is_busy)
+            else {
+                continue;
+            };
+            lease.is_due = false;
+            let Some(datastore) = datastores.borrow().get(&watched.datastore).cloned() else {
+                let now = since_boot_ms();
+                lease.judge.read(now, now, None, None);
+                continue;
+            };
+            let fence = watched.fence.clone().filter(|fence| lease.written != Some(fence.number));
+            let errands = lease.errands.take().or_else(|| start(*key, self.answers.clone()));
+            let errand = Errand { datastore, fence };
+            lease.errands = errands.filter(|errands| errands.try_send(errand).is_ok());
+            lease.is_busy = lease.errands.is_some();
+        }
+    }
+
+    fn sightings(&self, now: Millis) -> Vec<Sighting> {
+        let watched = self.leases.iter().filter(|(_, lease)| lease.watched.is_some());
+        let sighting = |(&(host, datastore), lease): (&Key, &Followed)| {
+            let (missing, is_late) = (LeaseSeen::Missing, now > lease.since + FRESH);
+            let unread = Sighting { host, datastore, lease: missing, fence: None, obeyed: false };
+            lease.judge.sighting(host, datastore, now).or(is_late.then_some(unread))
+        };
+        watched.filter_map(sighting).collect()
+    }
+}
+
+/// The thread of one lease; it ends with the sender.
+fn start(key: Key, answers: mpsc::Sender<Answer>) -> Option<SyncSender<Errand>> {
+    let (errands, due) = sync_channel::<Errand>(1);
+    let work = move || {
+        while let Ok(errand) = due.recv() {
+            if answers.blocking_send(look(key, &errand)).is_err() {
+                return;
+            }
+        }
+    };
+    let started = std::thread::Builder::new().name("witness".to_owned()).spawn(work);
+    started.inspect_err(|error| tracing::error!(%error, "no thread to read a lease")).ok()?;
+    Some(errands)
+}
+
+fn look(key: Key, Errand { datastore, fence }: &Errand) -> Answer {
+    let (host, mut trouble, mut written) = (key.0, None, None);
+    if let Some(fence) = fence {
+        match fences::write(&fences::directory(&datastore.path, host), fence) {
+            Ok(()) => written = Some(fence.number),
+            Err(error) => trouble = Some(format!("fence {} is not written: {error}", fence.number)),
+        }
+    }
+    let began = since_boot_ms();
+    let lease = lease::read(&datastore.lease(host)).unwrap_or_else(|error| {
+        trouble = Some(format!("lease cannot be read: {error}"));
+        None
+    });
+    let reading = lease.filter(|lease| lease.host == host).map(|lease| Reading {
+        counter: lease.counter,
+        lease_ms: lease.lease_ms,
+        standing: lease.standing,
+        obeyed: lease.obeyed,
+    });
+    Answer { key, written, began, ended: since_boot_ms(), reading, trouble }
+}

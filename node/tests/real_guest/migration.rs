@@ -1,0 +1,266 @@
+//! Machines that go on at another host: two hypervisors with one datastore, and a test between them where streams
+//! would be.
+
+use super::volumes::mount;
+use super::*;
+use berth_model::Incarnation;
+use berth_model::handover::Handover;
+use berth_model::migration::{MigrationCost, MigrationNumber, MigrationOrder};
+use berth_node::vm::migration::{Conduit, Migration, Part, Passages, Side};
+
+/// Of one of the two hosts.
+struct End {
+    host: Host,
+    settings: VmSettings,
+    run: Option<VmHandle>,
+}
+
+struct Pair {
+    source: End,
+    target: End,
+    passages: Passages,
+    order: MigrationOrder,
+}
+
+impl Pair {
+    /// With the run started on `host`.
+    async fn new(mut host: Host, settings: VmSettings) -> Pair {
+        let other = Host::new().await;
+        let run = Some(host.start(&settings));
+        host.started().await;
+        let run_directory = other.settings(1, &[]).run_directory;
+        let there = VmSettings { run_directory, ..settings.clone() };
+        let order = MigrationOrder {
+            number: MigrationNumber { incarnation: Incarnation(0), count: 0 },
+            from: HostId::from_bytes([1; 16]),
+            to: HostId::from_bytes([2; 16]),
+            address: String::new(),
+            bandwidth: None,
+            seconds: 100,
+            cancelled: false,
+            copies: Default::default(),
+        };
+        let (source, target) =
+            (End { host, settings, run }, End { host: other, settings: there, run: None });
+        Pair { source, target, passages: Passages::default(), order }
+    }
+
+    fn run(&self) -> &VmHandle {
+        self.source.run.as_ref().unwrap()
+    }
+
+    fn migration(&self, side: Side) -> Migration {
+        let part = Part { side, order: self.order.clone() };
+        Migration { part, passages: self.passages.clone(), twins: Vec::new() }
+    }
+
+    /// Orders the next one; answers the two ends that streams would have.
+    async fn begin(&mut self, bandwidth: Option<Bytes>) -> [Conduit; 2] {
+        self.order.number.count += 1;
+        (self.order.bandwidth, self.order.cancelled) = (bandwidth, false);
+        self.run().migrate(Some(self.migration(Side::Source)));
+        let End { host, settings, .. } = &self.target;
+        let (hypervisor, networks) = (host.hypervisor.clone(), host.networks.clone());
+        let (migration, bases) = (self.migration(Side::Target), Default::default());
+        let (facts, metrics) = (host.tell.clone(), host.metrics.clone());
+        let run =
+            vm::receive(settings.clone(), migration, bases, hypervisor, networks, facts, metrics);
+        self.target.run = Some(run);
+        let take = async |side| {
+            let taken = self.passages.take(|passage| passage.part.side == side);
+            tokio::time::timeout(LIMIT, taken).await.expect("it begins in time").conduit
+        };
+        [take(Side::Source).await, take(Side::Target).await]
+    }
+
+    async fn migrate(&mut self) -> MigrationCost {
+        let mut ends = self.begin(None).await;
+        pass_on(&mut ends, |_| false).await;
+        drop(ends);
+        self.moved().await
+    }
+
+    /// From then on the target is the source.
+    async fn moved(&mut self) -> MigrationCost {
+        let told = [self.source.host.fact().await, self.target.host.fact().await];
+        let [Fact::VmMoved { .. }, Fact::VmMoved { cost, .. }] = told else { panic!("{told:?}") };
+        self.target.host.started().await;
+        self.source.has_nothing().await;
+        std::mem::swap(&mut self.source, &mut self.target);
+        cost
+    }
+
+    /// Answers why, in the source's words.
+    async fn stayed(&mut self) -> String {
+        let told = [self.source.host.fact().await, self.target.host.fact().await];
+        let [Fact::VmStayed { reason, .. }, Fact::VmStayed { .. }] = &told else {
+            panic!("{told:?}")
+        };
+        self.target.has_nothing().await;
+        reason.clone()
+    }
+
+    /// The script gives back each line.
+    async fn check_that_it_answers(&self, word: &str) {
+        let directory = &self.source.settings.directory;
+        let mut reader = Reader::open(directory, Epoch(1), OutputFrom::Now).await.unwrap();
+        self.run().write_stdin(format!("{word}\n").into()).await.unwrap();
+        hear(&mut reader, OutputStream::Stdout, &format!("got {word}\n")).await;
+    }
+
+    async fn end(&mut self) -> String {
+        let run = self.run().clone();
+        run.close_stdin().await.unwrap();
+        assert_eq!(self.source.host.ended(&run).await.code, 0);
+        assert!(self.target.host.facts.try_recv().is_err());
+        whole_output(&self.source.settings).await
+    }
+}
+
+impl End {
+    async fn has_nothing(&mut self) {
+        let run = self.run.take().unwrap();
+        let mut phase = run.phase();
+        let over = phase.wait_for(|phase| *phase == vm::Phase::Ended);
+        tokio::time::timeout(LIMIT, over).await.expect("it leaves in time").unwrap();
+        assert!(!self.settings.run_directory.exists());
+        assert!(!vm::exit_path(&self.settings.directory, Epoch(1)).exists());
+    }
+
+    /// Its node is killed.
+    async fn lose_node(&mut self) {
+        let mut phase = self.run.take().unwrap().phase();
+        while phase.changed().await.is_ok() {}
+    }
+
+    fn adopt(&mut self) {
+        self.run = Some(self.host.adopt(&self.settings));
+    }
+}
+
+/// Until one has said all, or something that is to be `kept` from the other.
+async fn pass_on([source, target]: &mut [Conduit; 2], kept: impl Fn(&Handover) -> bool) {
+    let one_way = async |from: &mut mpsc::Receiver<Handover>, to: &mpsc::Sender<Handover>| {
+        while let Some(said) = from.recv().await.filter(|said| !kept(said)) {
+            drop(to.send(said).await);
+        }
+    };
+    tokio::select! {
+        () = one_way(&mut source.receiver, &target.sender) => {}
+        () = one_way(&mut target.receiver, &source.sender) => {}
+        () = tokio::time::sleep(LIMIT) => panic!("the migration does not end"),
+    }
+}
+
+const ECHO: &str = "while read line; do echo $line >> /data/lines; echo got $line; done";
+
+async fn echoing(host: Host, script: &str) -> Pair {
+    let mut settings = host.settings(1, &["sh", "-c", script]);
+    mount(&mut settings, "/data", &host.volume(1));
+    Pair::new(host, settings).await
+}
+
+/// While the guest writes without a pause, and is written to.
+async fn check_that_it_goes_there_and_back(host: Host) {
+    let script = format!(
+        "(n=0; until [ -e /over ]; do n=$((n+1)); echo $n >&2; done) & {ECHO}; \
+         touch /over; wait; echo kept $(wc -l < /data/lines)"
+    );
+    let mut pair = echoing(host, &script).await;
+    // No more spares are needed.
+    pair.source.host.hypervisor.close().await;
+    let mut said = 0;
+    for _ in 0..3 {
+        let run = pair.run().clone();
+        let write = async {
+            while run.write_stdin(format!("line-{said}\n").into()).await.is_ok() {
+                said += 1;
+                tokio::time::sleep(Duration::from_millis(5)).await;
+            }
+        };
+        tokio::join!(pair.migrate(), write);
+    }
+    let directory = pair.source.settings.directory.clone();
+    pair.end().await;
+    let mut reader = Reader::open(&directory, Epoch(1), OutputFrom::Start).await.unwrap();
+    let (mut out, mut err) = (Vec::new(), Vec::new());
+    while let Some(piece) = reader.next().await {
+        let piece = piece.unwrap();
+        if piece.stream == OutputStream::Stdout { &mut out } else { &mut err }.extend(piece.data);
+    }
+    let lines: String = (0..said).map(|number| format!("got line-{number}\n")).collect();
+    assert_eq!(String::from_utf8(out).unwrap(), format!("{lines}kept {said}\n"));
+    let counted = String::from_utf8(err).unwrap();
+    assert!(counted.lines().count() > 10);
+    assert!(counted.lines().zip(1..).all(|(line, number): (_, u64)| line == number.to_string()));
+}
+
+#[actix_rt::test]
+async fn a_machine_that_booted_goes_there_and_back_without_a_lost_byte() {
+    check_that_it_goes_there_and_back(Host::new().await).await;
+}
+
+#[actix_rt::test]
+async fn a_clone_goes_there_and_back_without_a_lost_byte() {
+    check_that_it_goes_there_and_back(clones::host().await).await;
+}
+
+#[actix_rt::test]
+async fn whatever_goes_wrong_in_a_migration_one_machine_goes_on() {
+    let mut pair = echoing(Host::new().await, ECHO).await;
+    let slow = Some(Bytes::mib(1));
+    let is_under_way = |said: &Handover| matches!(said, Handover::Took(100_000..));
+
+    let mut ends = pair.begin(slow).await;
+    pass_on(&mut ends, is_under_way).await;
+    pair.order.cancelled = true;
+    pair.run().migrate(Some(pair.migration(Side::Source)));
+    pass_on(&mut ends, |_| false).await;
+    assert_eq!(pair.stayed().await, "it was cancelled");
+    pair.check_that_it_answers("cancelled").await;
+
+    let mut ends = pair.begin(slow).await;
+    pass_on(&mut ends, is_under_way).await;
+    let pid = hypervisor_of(&pair.target.settings).to_string();
+    assert!(Command::new("kill").args(["-9", &pid]).status().unwrap().success());
+    pass_on(&mut ends, |_| false).await;
+    assert!(pair.stayed().await.starts_with("the target's machine ended"));
+    pair.check_that_it_answers("killed").await;
+
+    // The source is halted and has let go of its disks; the target has all, and never hears that.
+    let mut ends = pair.begin(None).await;
+    pass_on(&mut ends, |said| matches!(said, Handover::Whole { .. })).await;
+    pair.source.lose_node().await;
+    pair.target.lose_node().await;
+    pair.target.adopt();
+    pair.source.adopt();
+    pair.stayed().await;
+    pair.source.host.started().await;
+    pair.check_that_it_answers("restarted").await;
+
+    // It has moved, and the source's node never heard.
+    let mut ends = pair.begin(None).await;
+    pass_on(&mut ends, |said| *said == Handover::WentOn).await;
+    pair.source.lose_node().await;
+    pair.source.adopt();
+    pair.moved().await;
+    pair.check_that_it_answers("moved").await;
+    assert_eq!(pair.end().await, "got cancelled\ngot killed\ngot restarted\ngot moved\n");
+}
+
+/// The bar is for a machine that has nothing else to do; this one shares it with other tests.
+#[actix_rt::test]
+async fn an_idle_guest_is_halted_for_a_moment() {
+    let host = Host::new().await;
+    let mut settings = host.settings(1, &["cat"]);
+    Arc::make_mut(&mut settings.order.spec).demand.machine_memory = Some(Bytes::mib(256));
+    assert_eq!(settings.plan().memory, Bytes::mib(256));
+    let mut pair = Pair::new(host, settings).await;
+    let mut costs = Vec::new();
+    for _ in 0..9 {
+        costs.push(pair.migrate().await);
+    }
+    pair.end().await;
+    costs.sort_by_key(|cost| cost.downtime_ms);
+    assert!(costs[4].downtime_ms < 500, "{costs:?}");
+}

@@ -1,0 +1,413 @@
+//! Who has a session, who is silent, and whose assignment or networks changed. One actor; it leads nothing
+//! itself: it admits sessions while this replica reigns and ends them all when it does not.
+//!
+//! Promises: one session a host, the newest. A host that was not heard for the full time is
+//! recorded as silent; after an election everyone has the full time again. A changed assignment
+//! reaches its session even if the session's mailbox was full at the time.
+//! Does not: send or receive bytes; sessions do. What follows from a silence is in `detecting`.
+
+mod detecting;
+
+pub(super) use detecting::Sighted;
+
+use super::clock::{self, millis};
+use super::machine::{Published, Reign};
+use super::mailbox::{Mailbox, Posted};
+use super::node_session::{End, NodeSession, Refresh};
+use super::proposer::{Done, ProposeFailure, Proposer};
+use super::{Changed, EndsTheProcess, changes};
+use crate::directory::hosts_concerned;
+use crate::fleet::{Fleet, Whereabouts};
+use crate::liveness::Liveness;
+use crate::options::FenceCommands;
+use actix::{
+    Actor, ActorContext, ActorFutureExt, Addr, AsyncContext, Context, Handler, Message,
+    MessageResult, StreamHandler, WrapFuture,
+};
+use berth_metrics::scheduler::SchedulerMetrics;
+use berth_model::command::{CommandBody, Principal};
+use berth_model::session::Schedulers;
+use berth_model::{HostId, HostState, Timestamp};
+use berth_raft::ReplicaId;
+use detecting::Detecting;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+pub(super) const TICK: Duration = Duration::from_millis(250);
+/// How long changes of networks are gathered: with each start or end, all hosts there hear of it.
+const GATHERING: Duration = Duration::from_millis(100);
+/// A heartbeat a second from each of 10,000 hosts, and what else they say.
+const MAILBOX: usize = 16_384;
+
+pub(super) struct Dispatcher {
+    id: ReplicaId,
+    published: Published,
+    proposer: Proposer,
+    metrics: SchedulerMetrics,
+    mailbox: Mailbox,
+    reign: Reign,
+    /// When it last became another.
+    reign_began: Instant,
+    liveness: Liveness,
+    detecting: Detecting,
+    sessions: BTreeMap<HostId, Session>,
+    /// The last session's number; a session that was replaced must not speak for its host.
+    last_number: u64,
+    /// Changes up to this index are in `stale` or dealt with.
+    seen: u64,
+    /// Hosts whose session has yet to be told that there may be something new for it.
+    stale: BTreeSet<HostId>,
+    /// The same of networks alone.
+    uninformed: BTreeSet<HostId>,
+    /// Networks as they were when this was last looked at.
+    networks: Whereabouts,
+    /// What nodes were last told of the schedulers.
+    told: Option<Schedulers>,
+    /// The cell's time with the newest command of this reign, and when that was seen.
+    stamped: Option<(Timestamp, Instant)>,
+    /// A command that only brings time is under way.
+    expiring: bool,
+    /// A roll call was going on when this reign last looked.
+    calls_roll: bool,
+    _guard: EndsTheProcess,
+}
+
+struct Session {
+    number: u64,
+    address: Addr<NodeSession>,
+}
+
+/// A node wants a session for this host.
+pub(super) struct Admit {
+    pub host: HostId,
+    pub address: Addr<NodeSession>,
+}
+
+pub(super) enum Admission {
+    Admitted { number: u64, reign_began: Instant },
+    Redirected { leader: Option<ReplicaId> },
+}
+
+/// Something came from the node.
+pub(super) struct Heard {
+    pub host: HostId,
+    pub number: u64,
+}
+
+/// A session is over.
+pub(super) struct Ended {
+    pub host: HostId,
+    pub number: u64,
+}
+
+/// This scheduler stops.
+pub(super) struct Dissolve;
+
+impl Message for Admit {
+    type Result = Admission;
+}
+
+impl Message for Dissolve {
+    type Result = ();
+}
+
+impl Dispatcher {
+    pub fn new(
+        id: ReplicaId,
+        published: Published,
+        proposer: Proposer,
+        metrics: SchedulerMetrics,
+        silent_after: Duration,
+        fence_commands: FenceCommands,
+    ) -> Self {
+        let ticks = silent_after.as_millis().div_ceil(TICK.as_millis());
+        Self {
+            id,
+            published,
+            proposer,
+            mailbox: Mailbox::new(&metrics, "node_session"),
+            metrics,
+            reign: Reign::Other { leader: None },
+            reign_began: clock::now(),
+            liveness: Liveness::new(u64::try_from(ticks).unwrap_or(u64::MAX)),
+            detecting: Detecting::new(fence_commands),
+            sessions: BTreeMap::new(),
+            last_number: 0,
+            seen: 0,
+            stale: BTreeSet::new(),
+            uninformed: BTreeSet::new(),
+            networks: Whereabouts::default(),
+            told: None,
+            stamped: None,
+            expiring: false,
+            calls_roll: false,
+            _guard: EndsTheProcess,
+        }
+    }
+
+    fn fleet(&self) -> Arc<Fleet> {
+        Arc::clone(&self.published.fleet.borrow())
+    }
+
+    /// Takes note of fleet and reign as they are now.
+    fn look(&mut self) {
+        let reign = *self.published.reign.borrow();
+        let fleet = self.fleet();
+        if reign != self.reign {
+            (self.reign, self.reign_began) = (reign, clock::now());
+            self.stamped = None;
+            self.calls_roll = false;
+            self.detecting.forget();
+            match reign {
+                Reign::Ours { term } => {
+                    tracing::info!(term, hosts = fleet.hosts().len(), "this scheduler leads");
+                    self.liveness.restart(connected(&fleet));
+                    self.seen = fleet.index();
+                }
+                Reign::Other { leader } => self.dismiss_all(leader),
+            }
+        }
+        if reign.is_ours() {
+            self.tell_of_roll_call(&fleet);
+        }
+        if reign.is_ours() && fleet.index() > self.seen {
+            self.stale.extend(fleet.hosts_changed_since(self.seen));
+            self.seen = fleet.index();
+            self.stamped = Some((fleet.time(), clock::now()));
+            let told = self.told.as_ref();
+            let is_new = |now: &Schedulers| !told.is_some_and(|told| now.says_no_more_than(told));
+            if let Some(schedulers) = fleet.schedulers().filter(is_new) {
+                self.told = Some(schedulers);
+                self.stale.extend(self.sessions.keys());
+            }
+        }
+        self.refresh_stale();
+    }
+
+    /// Logs where a roll call begins and where it ends, once each in a reign.
+    fn tell_of_roll_call(&mut self, fleet: &Fleet) {
+        let call = fleet.roll_call();
+        if std::mem::replace(&mut self.calls_roll, call.is_some()) == call.is_some() {
+            return;
+        }
+        let is_missing = |host: &HostId| match call {
+            Some(call) => call.awaited.contains(host),
+            None => !self.sessions.contains_key(host),
+        };
+        let hosts = fleet.hosts().map(|host| host.id);
+        let (missing, heard): (Vec<HostId>, Vec<HostId>) = hosts.partition(is_missing);
+        let incarnation = fleet.incarnation().0;
+        if call.is_some() {
+            tracing::info!(incarnation, ?heard, ?missing, "the roll call begins");
+        } else {
+            // Those that were given up, and who answered and is cut off again.
+            tracing::info!(incarnation, ?heard, ?missing, "the roll call is over");
+        }
+    }
+
+    /// What finds a full mailbox stays stale and is tried again with the next tick.
+    fn refresh_stale(&mut self) {
+        let (sessions, mailbox) = (&self.sessions, &self.mailbox);
+        let is_left = |host: &HostId, refresh: Refresh| match sessions.get(host) {
+            Some(session) => !mailbox.post(&session.address, refresh),
+            None => false,
+        };
+        self.stale.retain(|host| is_left(host, Refresh::All));
+        self.uninformed.retain(|host| is_left(host, Refresh::Directory));
+    }
+
+    fn look_at_networks(&mut self, context: &mut Context<Self>) {
+        if self.reign.is_ours() {
+            let fleet = self.fleet();
+            self.uninformed.extend(hosts_concerned(&fleet, &mut self.networks));
+            self.refresh_stale();
+        }
+        context.run_later(GATHERING, Self::look_at_networks);
+    }
+
+    fn dismiss_all(&mut self, leader: Option<ReplicaId>) {
+        for session in std::mem::take(&mut self.sessions).into_values() {
+            self.mailbox.post(&session.address, End::Redirected { leader });
+        }
+        self.count_sessions();
+        self.liveness.restart([]);
+        self.stale.clear();
+        self.uninformed.clear();
+    }
+
+    fn count_sessions(&self) {
+        self.metrics.node_sessions.set(i64::try_from(self.sessions.len()).unwrap_or(i64::MAX));
+    }
+
+    fn tick(&mut self, context: &mut Context<Self>) {
+        if self.reign.is_ours() {
+            for host in self.liveness.tick() {
+                self.silence(host, context);
+            }
+            self.let_time_pass(context);
+        }
+        self.look();
+        self.detect_on_tick(context);
+        // Armed anew each time: ticks that were missed are not made up for, since a leader that
+        // stalled must not count its own absence against the hosts.
+        context.run_later(TICK, Self::tick);
+    }
+
+    /// Time goes on in the fleet only with the commands that are stamped. Where a reservation's time
+    /// is over and nobody else says anything, an empty command brings the stamp.
+    fn let_time_pass(&mut self, context: &mut Context<Self>) {
+        let due = self.fleet().next_expiry().is_some_and(|until| is_due(until, self.stamped));
+        if !due || self.expiring {
+            return;
+        }
+        self.expiring = true;
+        let proposer = self.proposer.clone();
+        let principal = Principal::Scheduler(self.id);
+        let stamp = CommandBody::Release { ids: Vec::new() };
+        let proposal = async move { proposer.propose(principal, stamp).await };
+        context.spawn(proposal.into_actor(self).map(
+            |outcome: Result<Done, ProposeFailure>, actor, _| {
+                actor.expiring = false;
+                if let Err(error) = outcome {
+                    tracing::warn!(%error, "reservations wait for their end; trying again");
+                }
+            },
+        ));
+    }
+
+    fn silence(&mut self, host: HostId, context: &mut Context<Self>) {
+        tracing::warn!(%host, "nothing was heard of the host past the timer");
+        self.metrics.hosts_silenced.inc();
+        if let Some(session) = self.sessions.remove(&host) {
+            self.mailbox.post(&session.address, End::Silent);
+            self.count_sessions();
+        }
+        let proposer = self.proposer.clone();
+        let principal = Principal::Scheduler(self.id);
+        let proposal = async move {
+            proposer.propose_urgent(principal, CommandBody::HostSilent { host }).await
+        };
+        context.spawn(proposal.into_actor(self).map(
+            move |outcome: Result<Done, ProposeFailure>, actor, _| match outcome {
+                Ok(_) => {
+                    if !actor.sessions.contains_key(&host) {
+                        actor.liveness.forget(host);
+                    }
+                }
+                // The timer names the host again a full time later.
+                Err(error) => tracing::warn!(%host, %error, "silence could not be recorded"),
+            },
+        ));
+    }
+}
+
+/// Whether the cell's time is `until`. It is not asked of this machine's clock, which may be wrong; before
+/// the first stamp of a reign nobody knows, and one is to be brought.
+fn is_due(until: Timestamp, stamped: Option<(Timestamp, Instant)>) -> bool {
+    stamped.is_none_or(|(time, at)| until.0 <= time.0.saturating_add(millis(at.elapsed())))
+}
+
+fn connected(fleet: &Fleet) -> impl Iterator<Item = HostId> {
+    fleet.hosts().filter_map(|host| match host.state {
+        HostState::Connected { .. } => Some(host.id),
+        HostState::Silent { .. } => None,
+    })
+}
+
+impl Actor for Dispatcher {
+    type Context = Context<Self>;
+
+    fn started(&mut self, context: &mut Self::Context) {
+        context.set_mailbox_capacity(MAILBOX);
+        context.add_stream(changes(self.published.fleet.clone()));
+        context.add_stream(changes(self.published.reign.clone()));
+        context.run_later(TICK, Self::tick);
+        context.run_later(GATHERING, Self::look_at_networks);
+    }
+}
+
+impl StreamHandler<Changed> for Dispatcher {
+    fn handle(&mut self, _: Changed, context: &mut Self::Context) {
+        self.look();
+        self.detect_on_change(context);
+    }
+
+    /// The replica is gone: there is nothing to dispatch any more.
+    fn finished(&mut self, context: &mut Self::Context) {
+        self.dismiss_all(None);
+        context.stop();
+    }
+}
+
+impl Handler<Admit> for Dispatcher {
+    type Result = MessageResult<Admit>;
+
+    fn handle(&mut self, admit: Admit, _: &mut Self::Context) -> Self::Result {
+        self.look();
+        if let Reign::Other { leader } = self.reign {
+            self.metrics.registrations_redirected.inc();
+            return MessageResult(Admission::Redirected { leader });
+        }
+        if self.fleet().cell().is_none() {
+            return MessageResult(Admission::Redirected { leader: None });
+        }
+        self.last_number += 1;
+        let (host, number) = (admit.host, self.last_number);
+        let session = Session { number, address: admit.address };
+        if let Some(before) = self.sessions.insert(host, session) {
+            self.mailbox.post(&before.address, End::Replaced);
+        }
+        self.liveness.heard(host);
+        self.count_sessions();
+        self.detecting.greet(host);
+        MessageResult(Admission::Admitted { number, reign_began: self.reign_began })
+    }
+}
+
+impl Handler<Posted<Heard>> for Dispatcher {
+    type Result = ();
+
+    fn handle(&mut self, posted: Posted<Heard>, _: &mut Self::Context) {
+        let Heard { host, number } = posted.message;
+        if self.sessions.get(&host).is_some_and(|session| session.number == number) {
+            self.liveness.heard(host);
+        }
+    }
+}
+
+impl Handler<Posted<Ended>> for Dispatcher {
+    type Result = ();
+
+    /// The timer goes on: the node may be back with a new session before it runs out.
+    fn handle(&mut self, posted: Posted<Ended>, _: &mut Self::Context) {
+        let Ended { host, number } = posted.message;
+        if self.sessions.get(&host).is_some_and(|session| session.number == number) {
+            self.sessions.remove(&host);
+            self.count_sessions();
+        }
+    }
+}
+
+impl Handler<Dissolve> for Dispatcher {
+    type Result = ();
+
+    fn handle(&mut self, _: Dissolve, context: &mut Self::Context) {
+        self.dismiss_all(None);
+        context.stop();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_time_brings_is_due_by_the_cells_stamps() {
+        let (ago, stamp) = (clock::now() - Duration::from_millis(20), Timestamp(1_000_000));
+        let check = |after_ms| is_due(Timestamp(stamp.0 + after_ms), Some((stamp, ago)));
+        // This machine's clock is decades later.
+        assert_eq!([0, 20, 3_600_000].map(check), [true, true, false]);
+        assert!(is_due(Timestamp(u64::MAX), None));
+    }
+}

@@ -1,0 +1,59 @@
+//! Runs the program that an operator has named to switch a host off: `ipmitool`, a Redfish client, a script.
+//!
+//! Promises: only an exit code of 0 within the time limit is a success; one that takes longer is killed.
+
+use std::process::{ExitStatus, Stdio};
+use std::time::Duration;
+
+const LIMIT: Duration = Duration::from_secs(60);
+/// The host's name, for a script that serves many.
+const HOST_VARIABLE: &str = "BERTH_FENCE_HOST";
+
+#[derive(Debug, thiserror::Error)]
+pub(super) enum FenceError {
+    #[error("`{program}` cannot be run: {reason}")]
+    NotRun { program: String, reason: std::io::Error },
+    #[error("`{program}` ended with {status}: {last_words}")]
+    Failed { program: String, status: ExitStatus, last_words: String },
+    #[error("`{program}` did not end within {LIMIT:?}")]
+    TooSlow { program: String },
+}
+
+/// Errors name the program alone: its arguments may hold a password.
+pub(super) async fn run(words: &[String], host: &str) -> Result<(), FenceError> {
+    let program = words.first().cloned().unwrap_or_default();
+    let mut command = tokio::process::Command::new(&program);
+    command
+        .args(words.iter().skip(1))
+        .env(HOST_VARIABLE, host)
+        .stdin(Stdio::null())
+        .kill_on_drop(true);
+    match tokio::time::timeout(LIMIT, command.output()).await {
+        Ok(Ok(output)) if output.status.success() => Ok(()),
+        Ok(Ok(output)) => {
+            let said = String::from_utf8_lossy(&output.stderr);
+            let last_words = said.lines().last().unwrap_or_default().to_owned();
+            Err(FenceError::Failed { program, status: output.status, last_words })
+        }
+        Ok(Err(reason)) => Err(FenceError::NotRun { program, reason }),
+        Err(_) => Err(FenceError::TooSlow { program }),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    async fn check(words: &[&str]) -> Result<(), String> {
+        let words: Vec<String> = words.iter().map(|word| (*word).to_owned()).collect();
+        run(&words, "h7").await.map_err(|error| error.to_string())
+    }
+
+    #[actix_rt::test]
+    async fn only_a_program_that_succeeds_has_switched_its_host_off() {
+        assert_eq!(check(&["sh", "-c", "test $BERTH_FENCE_HOST = h7"]).await, Ok(()));
+        let refused = check(&["sh", "-c", "echo no route >&2; exit 3", "secret"]).await;
+        assert_eq!(refused.unwrap_err(), "`sh` ended with exit status: 3: no route");
+        assert!(check(&["no-such-program"]).await.unwrap_err().contains("cannot be run"));
+    }
+}

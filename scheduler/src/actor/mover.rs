@@ -1,0 +1,170 @@
+//! The loop that has container VMs moved: while this replica leads, it keeps what nodes measured, asks `mobility` twice
+//! a second and proposes what that says. Runs on a thread of its own, for a plan is pure computing.
+
+use super::EndsTheProcess;
+use super::clock::Ticker;
+use super::machine::{Published, Reign};
+use super::proposer::{Done, Proposer};
+use crate::fleet::Fleet;
+use crate::mobility::{Mover, Proposal, Usage};
+use berth_metrics::scheduler::MigrationMetrics;
+use berth_model::command::Principal;
+use berth_model::mobility::{Manner, Migration, Outcome};
+use berth_model::{ContainerId, HostId, Resources, Timestamp};
+use berth_raft::ReplicaId;
+use futures_util::future::join_all;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::{mpsc, watch};
+
+const TICK: Duration = Duration::from_millis(500);
+/// How often measurements that have grown old are dropped.
+const FORGETTING_TICKS: u64 = 60;
+/// Measurements of hosts that wait for the next tick; more are dropped, and soon told again.
+const INBOX: usize = 16_384;
+/// How long a replica may take to show what it has answered.
+const SHOWN: Duration = Duration::from_secs(5);
+
+/// What one host measured.
+pub(super) type Measured = (HostId, Vec<(ContainerId, Resources)>);
+
+pub(super) struct MoverLoop {
+    id: ReplicaId,
+    published: Published,
+    proposer: Proposer,
+    metrics: MigrationMetrics,
+    inbox: mpsc::Receiver<Measured>,
+    /// For those who ask for advice.
+    shown: watch::Sender<Usage>,
+    ticker: Ticker,
+}
+
+/// What is kept for one reign.
+struct Ruling {
+    reign: Reign,
+    mover: Mover,
+    usage: Usage,
+    /// So many migrations had ended when they were last counted.
+    counted: u64,
+    /// From the ticker to the cell's time, which is not asked of this machine's clock.
+    offset_ms: u64,
+    ticks: u64,
+}
+
+impl MoverLoop {
+    /// With the way in for measurements, and the way out.
+    pub fn new(
+        id: ReplicaId,
+        published: Published,
+        proposer: Proposer,
+        metrics: MigrationMetrics,
+    ) -> (Self, mpsc::Sender<Measured>, watch::Receiver<Usage>) {
+        let (measured, inbox) = mpsc::channel(INBOX);
+        let (shown, usage) = watch::channel(Usage::default());
+        let ticker = Ticker::new();
+        (Self { id, published, proposer, metrics, inbox, shown, ticker }, measured, usage)
+    }
+
+    /// Runs until its arbiter is stopped.
+    pub async fn run(mut self) {
+        let _guard = EndsTheProcess;
+        let mut ruling: Option<Ruling> = None;
+        loop {
+            let reign = *self.published.reign.borrow_and_update();
+            let fleet = Arc::clone(&self.published.fleet.borrow());
+            if ruling.take_if(|ruling| ruling.reign != reign).is_some() {
+                self.shown.send_replace(Usage::default());
+                self.metrics.show(0, 0);
+            }
+            if reign.is_ours() {
+                self.tick(ruling.get_or_insert_with(|| Ruling::new(reign, &fleet)), &fleet).await;
+            }
+            drop(fleet);
+            if let Ok(Err(_)) = tokio::time::timeout(TICK, self.published.reign.changed()).await {
+                return;
+            }
+        }
+    }
+
+    async fn tick(&mut self, ruling: &mut Ruling, fleet: &Fleet) {
+        let ms = self.ticker.ms();
+        ruling.offset_ms = ruling.offset_ms.max(fleet.time().0.saturating_sub(ms));
+        let now = Timestamp(ruling.offset_ms.saturating_add(ms));
+        for _ in 0..self.inbox.len() {
+            let Ok((host, samples)) = self.inbox.try_recv() else { break };
+            ruling.usage.note(fleet, host, &samples, now);
+        }
+        ruling.ticks += 1;
+        if ruling.ticks.is_multiple_of(FORGETTING_TICKS) {
+            ruling.usage.forget_old(now);
+        }
+        self.shown.send_replace(ruling.usage.clone());
+        fleet.migrations_ended_after(ruling.counted).for_each(|ended| self.count(ended));
+        ruling.counted = fleet.ended_migration_count();
+        self.metrics.show(fleet.migrations().len(), fleet.drains().count());
+
+        let proposals = ruling.mover.plan(fleet, &ruling.usage, now);
+        let taken = join_all(proposals.iter().map(|proposal| self.propose(proposal))).await;
+        for (proposal, _) in proposals.iter().zip(taken).filter(|(_, taken)| !taken) {
+            ruling.mover.refused(proposal, now);
+        }
+    }
+
+    /// Says whether it was taken, once the fleet shows that.
+    async fn propose(&self, proposal: &Proposal) -> bool {
+        let Proposal { moves, reason } = proposal;
+        let (cause, why) = (reason.cause.name(), reason.text.as_str());
+        let outcome =
+            self.proposer.propose(Principal::Scheduler(self.id), proposal.command()).await;
+        self.metrics.proposed(cause, outcome.is_ok());
+        match outcome {
+            Ok(Done { index, .. }) => {
+                for one in moves {
+                    let (container, to, manner) = (one.container, one.to, one.manner.name());
+                    tracing::info!(%container, %to, manner, cause, why, "a migration begins");
+                }
+                let mut applied = self.published.applied.clone();
+                // If it lags, the next plan proposes the same again, and is refused.
+                let _ = tokio::time::timeout(SHOWN, applied.wait_for(|at| *at >= index)).await;
+                true
+            }
+            Err(error) => {
+                tracing::warn!(?moves, cause, %error, "a migration did not begin; planning anew");
+                false
+            }
+        }
+    }
+
+    fn count(&self, migration: &Migration) {
+        let Migration { number, container, from, to, manner, reason, .. } = migration;
+        let Some(outcome) = migration.outcome() else { return };
+        self.metrics.ended(manner.name(), reason.cause.name(), outcome.name());
+        match outcome {
+            Outcome::Moved(cost) => {
+                let (total_ms, downtime_ms) = (cost.total_ms, cost.downtime_ms);
+                // Of one that a restored cell found, nothing was measured.
+                if *manner == Manner::Live && total_ms > 0 {
+                    self.metrics.took(total_ms, downtime_ms, cost.sent.0);
+                }
+                tracing::info!(%number, %container, %from, %to, total_ms, downtime_ms, "migrated");
+            }
+            Outcome::Failed { why } | Outcome::Cancelled { why } => {
+                tracing::warn!(%number, %container, %from, %to, %why, "a migration was given up");
+            }
+        }
+    }
+}
+
+impl Ruling {
+    fn new(reign: Reign, fleet: &Fleet) -> Ruling {
+        let (mover, usage) = (Mover::default(), Usage::default());
+        Ruling {
+            reign,
+            mover,
+            usage,
+            counted: fleet.ended_migration_count(),
+            offset_ms: 0,
+            ticks: 0,
+        }
+    }
+}

@@ -1,0 +1,333 @@
+//! One node's session with the leader: registers the host, sends it its assignment, takes its
+//! reports to the log.
+//!
+//! ```text
+//!  Admit ─► admitted? ─► HostSeen in the log ─► Welcome, whole assignment ─► updates, reports …
+//!    └─ no: Redirect, end      └─ rejected: Refused, end
+//! ```
+//!
+//! Admission, registration and the link stand here; what the node is told is in `telling`, what it says in
+//! `hearing`.
+//!
+//! Promises: a report is acknowledged only when it is committed, in order, one `Observe`
+//! outstanding, and one `HostSeen`, however often the node says what it is. Updates build on what was sent
+//! last: the link keeps order, and a node that cannot follow says so and gets the whole. The networks of an
+//! assignment are told before it. Does not: outlive its link; the node dials again, sends its unacknowledged
+//! reports again and gets the whole again.
+
+mod hearing;
+mod telling;
+
+use super::clock;
+use super::dispatcher::{Admission, Admit, Dispatcher, Ended};
+use super::machine::Published;
+use super::mailbox::{Mailbox, Posted};
+use super::mover::Measured;
+use super::proposer::{ProposeFailure, Proposer};
+use crate::directory::Sent;
+use actix::{
+    Actor, ActorContext, ActorFutureExt, Addr, AsyncContext, Context, Handler, StreamHandler,
+    WrapFuture,
+};
+use berth_metrics::scheduler::SchedulerMetrics;
+use berth_model::availability::witness::{Watch, Watched};
+use berth_model::command::{CommandBody, Principal};
+use berth_model::report::Report;
+use berth_model::session::{FromNode, FromScheduler, Schedulers};
+use berth_model::{Assignment, HostFacts, HostId, HostState};
+use berth_raft::ReplicaId;
+use berth_wire::link::{Link, LinkError, LinkReceiver, LinkSender};
+use futures_util::stream;
+use std::collections::VecDeque;
+use std::time::{Duration, Instant};
+use tokio::sync::mpsc;
+
+const MAILBOX: usize = 64;
+/// Messages on their way to the node's socket.
+const OUTBOX: usize = 64;
+/// Longest time that one message may take to the socket.
+const SEND_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// What a session works with.
+#[derive(Clone)]
+pub(super) struct Surroundings {
+    pub published: Published,
+    pub proposer: Proposer,
+    pub metrics: SchedulerMetrics,
+    pub dispatcher: Addr<Dispatcher>,
+    pub measured: tokio::sync::mpsc::Sender<Measured>,
+    pub silent_after: Duration,
+}
+
+pub(super) struct NodeSession {
+    host: HostId,
+    facts: HostFacts,
+    around: Surroundings,
+    mailbox: Mailbox,
+    outbox: mpsc::Sender<FromScheduler>,
+    state: State,
+    /// Given by the dispatcher; 0 before.
+    number: u64,
+    /// When this scheduler began to lead.
+    reign_began: Instant,
+    /// As the node has it, if all went well.
+    sent: Option<Assignment>,
+    /// The same of networks.
+    directory: Option<Sent>,
+    /// As the node was told last.
+    told: Option<Schedulers>,
+    /// The leases of others that it is to read, and what it was told last of that.
+    watched: Vec<Watched>,
+    watch: Option<Watch>,
+    reports: VecDeque<Report>,
+    reporting: bool,
+    /// The log has yet to be given `facts`.
+    facts_changed: bool,
+    recording: bool,
+    /// Index of the newest report that the node was told is kept.
+    kept: u64,
+}
+
+/// How far the session has come.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum State {
+    Registering,
+    Registered,
+    Over,
+}
+
+/// What may have changed.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Refresh {
+    All,
+    /// Only what the host is told of networks.
+    Directory,
+}
+
+/// All that the node is to watch from now on.
+pub(super) struct Witness(pub Vec<Watched>);
+
+/// The dispatcher ends the session.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum End {
+    /// The node dialled again.
+    Replaced,
+    /// This replica does not lead any more.
+    Redirected { leader: Option<ReplicaId> },
+    /// Nothing was heard past the timer.
+    Silent,
+}
+
+impl NodeSession {
+    /// Starts the session on the current arbiter.
+    pub fn open(host: HostId, link: Link, facts: HostFacts, around: Surroundings) {
+        let (sender, receiver) = link.split();
+        let (outbox, messages) = mpsc::channel(OUTBOX);
+        actix_rt::spawn(write(sender, messages));
+        let mailbox = Mailbox::new(&around.metrics, "dispatcher");
+        NodeSession::create(|context| {
+            context.set_mailbox_capacity(MAILBOX);
+            context.add_stream(incoming(receiver));
+            NodeSession {
+                host,
+                facts,
+                around,
+                mailbox,
+                outbox,
+                state: State::Registering,
+                number: 0,
+                reign_began: clock::now(),
+                sent: None,
+                directory: None,
+                told: None,
+                watched: Vec::new(),
+                watch: None,
+                reports: VecDeque::new(),
+                reporting: false,
+                facts_changed: false,
+                recording: false,
+                kept: 0,
+            }
+        });
+    }
+
+    fn ask_to_be_admitted(&mut self, context: &mut Context<Self>) {
+        let admit = Admit { host: self.host, address: context.address() };
+        let admission = self.around.dispatcher.send(admit);
+        context.wait(admission.into_actor(self).map(|admission, actor, context| match admission {
+            Ok(Admission::Admitted { number, reign_began }) => {
+                (actor.number, actor.reign_began) = (number, reign_began);
+                actor.register(context);
+            }
+            Ok(Admission::Redirected { leader }) => {
+                // The leader may be one that the node has never heard of.
+                actor.tell_schedulers(context);
+                actor.send(FromScheduler::Redirect { leader }, context);
+                actor.end("redirected", context);
+            }
+            Err(_) => actor.end("closed", context),
+        }));
+    }
+
+    /// Makes the fleet say that the host is connected, with these facts.
+    fn register(&mut self, context: &mut Context<Self>) {
+        let proposer = self.around.proposer.clone();
+        let principal = Principal::Node(self.host);
+        let facts = Box::new(self.facts.clone());
+        let body = CommandBody::HostSeen { host: self.host, facts };
+        let known = self.is_known_as_it_is();
+        let proposal = async move {
+            if known { Ok(()) } else { proposer.propose_urgent(principal, body).await.map(|_| ()) }
+        };
+        context.spawn(proposal.into_actor(self).map(|outcome, actor, context| match outcome {
+            Ok(()) => actor.registered(context),
+            Err(ProposeFailure::Rejected(rejection)) => {
+                tracing::warn!(host = %actor.host, %rejection, "registration refused");
+                actor.around.metrics.registrations_refused.inc();
+                actor.send(FromScheduler::Refused { reason: rejection.to_string() }, context);
+                actor.end("closed", context);
+            }
+            Err(error @ ProposeFailure::Trouble(_)) => {
+                tracing::warn!(host = %actor.host, %error, "registration was not committed");
+                actor.end("closed", context);
+            }
+        }));
+    }
+
+    fn is_known_as_it_is(&self) -> bool {
+        let fleet = self.around.published.fleet.borrow();
+        fleet.host(self.host).is_some_and(|host| match host.state {
+            HostState::Connected { .. } => *host.facts == self.facts,
+            HostState::Silent { .. } => false,
+        })
+    }
+
+    fn registered(&mut self, context: &mut Context<Self>) {
+        if self.state != State::Registering {
+            return;
+        }
+        let (cell, incarnation) = {
+            let fleet = self.around.published.fleet.borrow();
+            (fleet.cell(), fleet.incarnation())
+        };
+        let Some(cell) = cell else { return self.end("closed", context) };
+        let silent_after_ms =
+            u64::try_from(self.around.silent_after.as_millis()).unwrap_or(u64::MAX);
+        self.send(FromScheduler::Welcome { cell, incarnation, silent_after_ms }, context);
+        self.state = State::Registered;
+        tracing::info!(host = %self.host, name = %self.facts.name, "node registered");
+        self.refresh(context);
+        self.record_facts(context);
+    }
+
+    fn send(&mut self, message: FromScheduler, context: &mut Context<Self>) {
+        if self.outbox.try_send(message).is_err() {
+            tracing::warn!(host = %self.host, "node does not read");
+            self.end("broken", context);
+        }
+    }
+
+    /// What is in the outbox still goes out; then the link is closed.
+    fn end(&mut self, reason: &str, context: &mut Context<Self>) {
+        if self.state != State::Over {
+            self.state = State::Over;
+            self.around.metrics.session_ended(reason);
+        }
+        context.stop();
+    }
+}
+
+impl Actor for NodeSession {
+    type Context = Context<Self>;
+
+    fn started(&mut self, context: &mut Self::Context) {
+        self.ask_to_be_admitted(context);
+    }
+
+    fn stopped(&mut self, _: &mut Self::Context) {
+        if self.number != 0 {
+            let ended = Ended { host: self.host, number: self.number };
+            self.mailbox.post(&self.around.dispatcher, ended);
+        }
+    }
+}
+
+impl StreamHandler<Result<FromNode, LinkError>> for NodeSession {
+    fn handle(&mut self, item: Result<FromNode, LinkError>, context: &mut Self::Context) {
+        match item {
+            Ok(message) => self.received(message, context),
+            Err(error) => {
+                tracing::info!(host = %self.host, %error, "node session broke");
+                self.end("broken", context);
+            }
+        }
+    }
+
+    fn finished(&mut self, context: &mut Self::Context) {
+        self.end("closed", context);
+    }
+}
+
+impl Handler<Posted<Refresh>> for NodeSession {
+    type Result = ();
+
+    fn handle(&mut self, posted: Posted<Refresh>, context: &mut Self::Context) {
+        match posted.message {
+            Refresh::All => self.refresh(context),
+            Refresh::Directory => self.refresh_directory(context),
+        }
+    }
+}
+
+impl Handler<Posted<Witness>> for NodeSession {
+    type Result = ();
+
+    fn handle(&mut self, posted: Posted<Witness>, context: &mut Self::Context) {
+        self.watched = posted.message.0;
+        self.tell_watch(context);
+    }
+}
+
+impl Handler<Posted<End>> for NodeSession {
+    type Result = ();
+
+    fn handle(&mut self, posted: Posted<End>, context: &mut Self::Context) {
+        match posted.message {
+            End::Replaced => self.end("replaced", context),
+            End::Silent => self.end("silent", context),
+            End::Redirected { leader } => {
+                self.send(FromScheduler::Redirect { leader }, context);
+                self.end("redirected", context);
+            }
+        }
+    }
+}
+
+/// Messages until the link ends; an error is the last item.
+fn incoming(receiver: LinkReceiver) -> impl stream::Stream<Item = Result<FromNode, LinkError>> {
+    stream::unfold(Some(receiver), |receiver| async move {
+        let mut receiver = receiver?;
+        match receiver.receive::<FromNode>().await {
+            Ok(Some(message)) => Some((Ok(message), Some(receiver))),
+            Ok(None) => None,
+            Err(error) => Some((Err(error), None)),
+        }
+    })
+}
+
+/// Sends until the session drops its end or the node does not read; then closes.
+async fn write(mut sender: LinkSender, mut messages: mpsc::Receiver<FromScheduler>) {
+    while let Some(message) = messages.recv().await {
+        match tokio::time::timeout(SEND_TIMEOUT, sender.send(&message)).await {
+            Ok(Ok(())) => {}
+            Ok(Err(error)) => {
+                tracing::debug!(%error, "message to a node was not sent");
+                return;
+            }
+            Err(_) => return,
+        }
+    }
+    if let Ok(Err(error)) = tokio::time::timeout(SEND_TIMEOUT, sender.close()).await {
+        tracing::debug!(%error, "link to a node was not closed in order");
+    }
+}

@@ -1,0 +1,34 @@
+//! Which machines a witness may soon have to start. The first of a kind on a host boots, which takes longer than
+//! all the rest of a restart; one that is told beforehand has a template by the time that the lease has ended.
+
+use crate::fleet::Fleet;
+use berth_model::HostId;
+use berth_model::availability::witness::{MachineKind, Watched};
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+
+/// More than these are not made ready within a lease.
+const KINDS_MAX: usize = 3;
+
+/// Of what the watched hosts run, the commonest first.
+pub fn kinds(fleet: &Fleet, watched: &[Watched]) -> Vec<MachineKind> {
+    let hosts: BTreeSet<HostId> = watched.iter().map(|one| one.host).collect();
+    let mut counted: Vec<(MachineKind, usize)> = Vec::new();
+    for host in hosts.into_iter().filter_map(|id| fleet.host(id)) {
+        let Some(cluster) = fleet.cluster(host.cluster) else { continue };
+        for vm in fleet.placed_on(host.id) {
+            let kind = MachineKind {
+                vcpus: vm.spec.demand.vcpus(),
+                memory: vm.spec.demand.memory_class(),
+                cpu_model: cluster.policy.cpu_model.clone(),
+                network: vm.spec.network.kind(),
+            };
+            match counted.iter_mut().find(|(known, _)| *known == kind) {
+                Some((_, count)) => *count += 1,
+                None => counted.push((kind, 1)),
+            }
+        }
+    }
+    counted.sort_by_key(|(_, count)| Reverse(*count));
+    counted.into_iter().map(|(kind, _)| kind).take(KINDS_MAX).collect()
+}

@@ -1,0 +1,281 @@
+//! What is the matter with hosts that are not heard, and what follows: the leader's part of high availability.
+//!
+//! ```text
+//!  not heard for 2 s ─► witnesses watch its leases ─► sightings ─► JudgeHost ─► FenceHost
+//!                                   ▲                     │                         │
+//!                                   └── write the fence ◄─┼─────────────────────────┘
+//!                                                         └─► ConfirmFence
+//! ```
+//! Watching begins before a host is called silent, so that the two timers overlap. A connected host that has lost a
+//! datastore is watched in the same way, on that datastore alone.
+//!
+//! Promises: a host is fenced only for what is seen of it now, never for what an earlier leader recorded. One
+//! lease that is renewed outweighs any number that have ended. After a stall of its own, while it hears nobody, and while a
+//! cluster is braked, every timer begins anew. All of it can be lost: the next leader finds the same.
+//! Does not: read a clock, nor change the fleet; it names commands, and apply has the last word.
+
+mod expected;
+mod suspect;
+#[cfg(test)]
+mod tests;
+
+use crate::fleet::Fleet;
+use berth_model::availability::witness::{Sighting, Watch, Watched};
+use berth_model::availability::{Finding, Hindrance, Incident, Proof};
+use berth_model::{CommandBody, FeatureLevel, HostId};
+use std::collections::{BTreeMap, BTreeSet};
+use suspect::Suspect;
+
+/// A host that was not heard for so long is watched.
+pub const QUIET_MS: u64 = 2000;
+/// Between two looks; more is a stall of the leader itself.
+const STALL_MS: u64 = 3000;
+/// A command that has not shown in the fleet is proposed again after so long.
+const AGAIN_MS: u64 = 1000;
+const FENCE_COMMAND_AGAIN_MS: u64 = 90_000;
+/// Hosts that are watched at once; those that run something come first.
+const SUSPECTS_MAX: usize = 2048;
+
+/// What the leader is to do.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Step {
+    Propose(CommandBody),
+    /// Run the host's fence command, and propose `DeclareDead` if it succeeds.
+    SwitchOff {
+        incident: u64,
+        host_name: String,
+    },
+    /// The leader itself was away for so long.
+    Stalled {
+        ms: u64,
+    },
+}
+
+#[derive(Clone, Debug, Default)]
+pub struct Detector {
+    /// Names of hosts that have a fence command.
+    switchable: BTreeSet<String>,
+    suspects: BTreeMap<HostId, Suspect>,
+    /// By witness; none is empty.
+    watched: BTreeMap<HostId, Vec<Watched>>,
+    /// Witnesses whose part of that has changed.
+    uninformed: BTreeSet<HostId>,
+    looked: Option<u64>,
+}
+
+impl Detector {
+    /// `switchable` are the names of hosts that have a fence command.
+    pub fn new(switchable: BTreeSet<String>) -> Detector {
+        Detector { switchable, ..Detector::default() }
+    }
+
+    /// For the beginning and the end of a reign.
+    pub fn forget(&mut self) {
+        *self = Detector::new(std::mem::take(&mut self.switchable));
+    }
+
+    /// To be called at least each second, and whenever there are sightings or an incident has changed. `now` is
+    /// in milliseconds of any clock that does not go back. `quiet` were not heard for [`QUIET_MS`], and
+    /// `is_present` says who has a session.
+    pub fn look(
+        &mut self,
+        fleet: &Fleet,
+        now: u64,
+        quiet: &[HostId],
+        is_present: impl Fn(HostId) -> bool,
+    ) -> Vec<Step> {
+        let mut steps = Vec::new();
+        let away = self.looked.replace(now).map_or(0, |before| now.saturating_sub(before));
+        if away > STALL_MS {
+            self.suspects.clear();
+            steps.push(Step::Stalled { ms: away });
+        }
+        let mut hosts = suspects(fleet, quiet);
+        // Who only lacks a datastore can bear witness on its others.
+        let is_only_cut = |host: &HostId| fleet.cut_of(*host).is_some() && !quiet.contains(host);
+        // While its silence is on the way to the log a host is neither, and its witnesses must go on counting.
+        hosts.extend(
+            self.suspects.keys().filter(|host| !is_present(**host) && fleet.host(**host).is_some()),
+        );
+        self.suspects.retain(|host, _| hosts.contains(host));
+        // Else the first host that is heard again would be given what the others run.
+        let is_deaf = hosts.len() > 1 && !fleet.hosts().any(|host| is_present(host.id));
+        for host in hosts.iter().filter_map(|id| fleet.host(*id)) {
+            let suspect = self.suspects.entry(host.id).or_insert_with(|| Suspect::new(now));
+            suspect.choose_witnesses(fleet, host, |other| {
+                is_present(other) && (!hosts.contains(&other) || is_only_cut(&other))
+            });
+            if let Some(incident) = fleet.cut_of(host.id) {
+                // It is heard: should it fall silent, its timers count from then.
+                if is_only_cut(&host.id) {
+                    suspect.since = now;
+                }
+                let command =
+                    fleet.roll_call().is_none().then(|| next_of_cut(fleet, incident, suspect, now));
+                steps.extend(command.flatten().map(Step::Propose));
+            }
+            if is_deaf || fleet.is_braked(host.cluster) {
+                suspect.since = now;
+            }
+            if let Some(incident) =
+                fleet.incident_of(host.id).filter(|_| fleet.roll_call().is_none())
+            {
+                steps.extend(next_command(fleet, incident, suspect, now).map(Step::Propose));
+                if self.switchable.contains(&incident.host_name) {
+                    steps.extend(switch_off(fleet, incident, suspect, now));
+                }
+            }
+        }
+        self.assign(fleet);
+        steps
+    }
+
+    /// Of others than it was asked for, a witness says nothing.
+    pub fn sighted(&mut self, witness: HostId, sightings: &[Sighting], now: u64) {
+        for sighting in sightings {
+            if let Some(suspect) = self.suspects.get_mut(&sighting.host) {
+                suspect.sighted(witness, *sighting, now);
+            }
+        }
+    }
+
+    /// What a host is to watch.
+    pub fn watched_by(&self, witness: HostId) -> Vec<Watched> {
+        self.watched.get(&witness).cloned().unwrap_or_default()
+    }
+
+    /// Hosts for which that has changed since this was last asked.
+    pub fn take_uninformed(&mut self) -> BTreeSet<HostId> {
+        std::mem::take(&mut self.uninformed)
+    }
+
+    fn assign(&mut self, fleet: &Fleet) {
+        let mut watched: BTreeMap<HostId, Vec<Watched>> = BTreeMap::new();
+        for (host, suspect) in &self.suspects {
+            let incident = fleet.incident_of(*host).or(fleet.cut_of(*host));
+            let fence = incident.and_then(|incident| fleet.fence_of(incident));
+            for (datastore, witness) in suspect.witnesses() {
+                let one = Watched { host: *host, datastore, fence: fence.clone() };
+                watched.entry(witness).or_default().push(one);
+            }
+        }
+        let witnesses = watched.keys().chain(self.watched.keys());
+        self.uninformed.extend(witnesses.filter(|one| watched.get(one) != self.watched.get(one)));
+        self.watched = watched;
+    }
+}
+
+/// All that a host is told, if its node and the cell know of that.
+pub fn watch_for(fleet: &Fleet, host: HostId, watched: Vec<Watched>) -> Option<Watch> {
+    let host = fleet.host(host).filter(|host| suspect::knows_fences(host))?;
+    if fleet.feature_level() < FeatureLevel::AVAILABILITY {
+        return None;
+    }
+    let policy = fleet.availability_policy(host.cluster);
+    let neighbours =
+        fleet.neighbours_of(host).into_iter().map(|one| one.facts.stream_address.clone());
+    let landmarks = neighbours.chain(policy.isolation_addresses.iter().map(ToString::to_string));
+    let landmarks = landmarks.collect();
+    let expected = expected::kinds(fleet, &watched);
+    Some(Watch { lease_seconds: policy.lease_seconds, landmarks, watched, expected })
+}
+
+fn suspects(fleet: &Fleet, quiet: &[HostId]) -> BTreeSet<HostId> {
+    let troubled = fleet.silences().chain(fleet.cuts()).map(|incident| incident.host);
+    let all = troubled.chain(quiet.iter().copied());
+    let (busy, idle): (Vec<HostId>, Vec<HostId>) =
+        all.partition(|host| fleet.placed_on(*host).next().is_some());
+    busy.into_iter().chain(idle).take(SUSPECTS_MAX).collect()
+}
+
+/// What has come furthest goes first: a proof, a finding, a fence.
+fn next_command(
+    fleet: &Fleet,
+    incident: &Incident,
+    suspect: &mut Suspect,
+    now: u64,
+) -> Option<CommandBody> {
+    let number = incident.number;
+    let found = suspect.finding(fleet.availability_policy(incident.cluster), now);
+    let timer = (found == Some(Finding::Unheard)).then_some(Proof::Timer);
+    let confirm = confirmation(fleet, incident, suspect, timer, now);
+    let judge = || {
+        let (finding, evidence) =
+            (found.filter(|_| incident.off.is_none())?, suspect.evidence(now));
+        // A lease that ends later than the others may be the one that an exactly-one waits for.
+        let is_news =
+            finding != incident.finding || suspect::has_more_ends(&evidence, &incident.evidence);
+        is_news.then_some(CommandBody::JudgeHost { incident: number, finding, evidence })
+    };
+    let command = confirm.or_else(judge).or_else(|| {
+        let is_sure = incident.off.is_some() || found == Some(incident.finding);
+        is_sure.then(|| fencing(fleet, incident, suspect, now)).flatten()
+    })?;
+    suspect.may_propose(&command, now, AGAIN_MS).then_some(command)
+}
+
+/// The same of a host that has lost a datastore. Its runs are fenced only while the leases that the incident says
+/// have ended are those that are seen so now.
+fn next_of_cut(
+    fleet: &Fleet,
+    incident: &Incident,
+    suspect: &mut Suspect,
+    now: u64,
+) -> Option<CommandBody> {
+    let command = confirmation(fleet, incident, suspect, None, now).or_else(|| {
+        let (evidence, recorded) =
+            (suspect.ends(&fleet.lost_by(incident.host), now), &incident.evidence);
+        if suspect::has_more_ends(&evidence, recorded)
+            || suspect::has_more_ends(recorded, &evidence)
+        {
+            let (incident, finding) = (incident.number, Finding::DatastoreLost);
+            return Some(CommandBody::JudgeHost { incident, finding, evidence });
+        }
+        (!evidence.is_empty()).then(|| fencing(fleet, incident, suspect, now)).flatten()
+    })?;
+    suspect.may_propose(&command, now, AGAIN_MS).then_some(command)
+}
+
+/// With the strongest proof that is enough for any fenced run; `timer` is the last resort.
+fn confirmation(
+    fleet: &Fleet,
+    incident: &Incident,
+    suspect: &Suspect,
+    timer: Option<Proof>,
+    now: u64,
+) -> Option<CommandBody> {
+    let fence = incident.fence?;
+    let mut proofs = suspect.proofs(fence, now).into_iter().chain(timer);
+    let proof = proofs.find(|proof| fleet.proved_by(incident, *proof).next().is_some())?;
+    Some(CommandBody::ConfirmFence { incident: incident.number, fence, proof })
+}
+
+fn fencing(
+    fleet: &Fleet,
+    incident: &Incident,
+    suspect: &mut Suspect,
+    now: u64,
+) -> Option<CommandBody> {
+    // It looks at every run, so not at each call.
+    let is_due = suspect.is_due_to_fence(fleet.availability_changed(), now, AGAIN_MS);
+    let any = is_due && fleet.to_fence(incident).next().is_some();
+    any.then_some(CommandBody::FenceHost { incident: incident.number })
+}
+
+/// A host that may be dead is made so, if anything waits for that or may still hold the locks of its disks.
+fn switch_off(fleet: &Fleet, incident: &Incident, suspect: &mut Suspect, now: u64) -> Option<Step> {
+    let policy = fleet.availability_policy(incident.cluster);
+    let is_lost = matches!(suspect.finding(policy, now), Some(Finding::Dead | Finding::Unheard));
+    let may = policy.armed && !fleet.is_braked(incident.cluster) && incident.off.is_none();
+    let is_due = suspect.switched.is_none_or(|then| now >= then + FENCE_COMMAND_AGAIN_MS);
+    if !(is_lost && may && is_due) {
+        return None;
+    }
+    let waits =
+        |vm| matches!(fleet.rescue(incident, vm), Err(Hindrance::NoProof | Hindrance::Moving));
+    if incident.casualties.is_empty() && !fleet.placed_on(incident.host).any(waits) {
+        return None;
+    }
+    suspect.switched = Some(now);
+    Some(Step::SwitchOff { incident: incident.number, host_name: incident.host_name.clone() })
+}

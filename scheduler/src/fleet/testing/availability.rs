@@ -1,0 +1,61 @@
+//! Cells for tests whose hosts are lost.
+
+use super::*;
+use berth_model::availability::witness::LeaseSeen;
+use berth_model::availability::{Evidence, FENCES_LABEL, FENCES_WEAK, Fate, Finding, Proof};
+
+impl Cell {
+    /// As [`Self::with_volumes`], of nodes that know fences, and with room for many.
+    pub fn guarded(hosts: u8) -> Cell {
+        let mut cell = Cell::with_volumes(hosts);
+        (1..=hosts).for_each(|n| cell.returns(n));
+        cell
+    }
+
+    /// A host of [`Self::guarded`] registers.
+    pub fn returns(&mut self, n: u8) {
+        let mut facts = storing(n, &[100, 100 + n]);
+        facts.labels.insert(FENCES_LABEL.to_owned(), FENCES_WEAK.to_owned());
+        facts.capacity = Resources { cpu: MilliCpus::whole(16), memory: Bytes::gib(16) };
+        self.host(n, facts);
+    }
+
+    /// Created on `store` with these labels, and running on `host`.
+    pub fn run_labelled(&mut self, n: u8, host: u8, store: u8, labels: &str) -> Epoch {
+        let spec = ContainerSpec { labels: super::labels(labels), ..spec(demand()) };
+        self.create_spec(n, store, spec);
+        self.run(n, host)
+    }
+
+    /// The number of its incident.
+    pub fn silence(&mut self, host: u8) -> u64 {
+        self.apply(CommandBody::HostSilent { host: host_id(host) }).unwrap();
+        self.fleet.incident_of(host_id(host)).unwrap().number
+    }
+
+    /// It is silent, found so with its lease on datastore 100 ended, and fenced as far as that goes.
+    pub fn fence(&mut self, host: u8, finding: Finding) -> u64 {
+        let incident = self.silence(host);
+        let (witness, datastore) = (host_id(99), store_id(100));
+        let evidence = vec![Evidence { witness, datastore, lease: LeaseSeen::Ended }];
+        self.apply(CommandBody::JudgeHost { incident, finding, evidence }).unwrap();
+        self.apply(CommandBody::FenceHost { incident }).unwrap();
+        incident
+    }
+
+    pub fn confirm(&mut self, incident: u64, proof: Proof) {
+        let fence = self.fleet.incident(incident).unwrap().fence.unwrap();
+        self.apply(CommandBody::ConfirmFence { incident, fence, proof }).unwrap();
+    }
+
+    /// It is dead, and that is proved.
+    pub fn lose(&mut self, host: u8) -> u64 {
+        let incident = self.fence(host, Finding::Dead);
+        self.confirm(incident, Proof::LeaseEnded(store_id(100)));
+        incident
+    }
+
+    pub fn fate(&self, n: u8) -> Option<Fate> {
+        self.fleet.last_loss_of(vm_id(n)).map(|(_, casualty)| casualty.fate)
+    }
+}

@@ -1,0 +1,93 @@
+//! Drains and shutdowns as the fleet keeps them; what moves for them is tested in `mobility`.
+
+use super::super::Fleet;
+use super::super::testing::*;
+use berth_model::availability::ShutdownPolicy;
+use berth_model::mobility::Manner;
+use berth_model::{Change, CommandBody, Epoch, HostFacts};
+
+fn shut_down(reboot: bool, policy: Option<ShutdownPolicy>) -> CommandBody {
+    CommandBody::ShutDownHost { host: host_id(1), reboot, policy }
+}
+
+fn maintenance(maintenance: bool) -> CommandBody {
+    CommandBody::SetMaintenance { host: host_id(1), maintenance }
+}
+
+fn boot(cell: &mut Cell) {
+    cell.host(1, HostFacts { boot_id: "another".to_owned(), ..Cell::mobile_facts(1) });
+}
+
+/// Whether host 1 is in maintenance, and whether it is drained.
+fn stands(cell: &Cell) -> (bool, bool) {
+    (cell.fleet.host(host_id(1)).unwrap().maintenance, cell.fleet.drain_of(host_id(1)).is_some())
+}
+
+#[test]
+fn a_drain_turns_back_what_comes_and_ends_with_the_maintenance() {
+    let mut cell = Cell::mobile(2);
+    cell.run(1, 2);
+    cell.apply(migrate(&[(1, 1)], Manner::Live)).unwrap();
+    cell.apply(maintenance(true)).unwrap();
+    assert_eq!(stands(&cell), (true, false));
+    cell.apply(CommandBody::DrainHost { host: host_id(1) }).unwrap();
+    assert!(cell.fleet.migration_of(vm_id(1)).unwrap().cancelled.is_some());
+    assert_eq!(cell.apply(CommandBody::DrainHost { host: host_id(1) }), Ok(Change::Nothing));
+    boot(&mut cell);
+    assert_eq!(stands(&cell), (true, true));
+    cell.apply(maintenance(false)).unwrap();
+    assert_eq!(stands(&cell), (false, false));
+}
+
+#[test]
+fn what_is_frozen_for_a_reboot_starts_there_again_unless_somebody_stopped_it() {
+    let mut cell = Cell::mobile(2);
+    (1..=3).for_each(|n| _ = cell.run(n, 1));
+    cell.apply(shut_down(true, None)).unwrap();
+    (1..=2).for_each(|n| _ = cell.exited(n, 1, Epoch(1), 143));
+    cell.apply(CommandBody::StopContainer { id: vm_id(2), order: None }).unwrap();
+    cell.host(1, Cell::mobile_facts(1));
+    assert_eq!((cell.state_name(1), stands(&cell)), ("exited", (true, true)));
+    cell.fleet = Fleet::decode(&cell.fleet.encode()).unwrap();
+    boot(&mut cell);
+    // Its node had no time to tell of that.
+    cell.exited(3, 1, Epoch(1), 255);
+    assert_eq!([1, 2, 3].map(|n| cell.host_of(n)), [Some(1), None, Some(1)]);
+    assert_eq!((stands(&cell), cell.fleet.frozen_on(host_id(1)).count()), ((false, false), 0));
+}
+
+#[test]
+fn what_fails_over_for_a_shutdown_waits_for_another_host_but_for_what_opted_out() {
+    let mut cell = Cell::mobile(2);
+    cell.run(1, 1);
+    cell.run_under(2, 1, "berth.ha=off");
+    cell.apply(shut_down(false, None)).unwrap();
+    (1..=2).for_each(|n| _ = cell.exited(n, 1, Epoch(1), 143));
+    assert_eq!([1, 2].map(|n| cell.state_name(n)), ["waiting", "exited"]);
+    cell.apply(CommandBody::HostSilent { host: host_id(1) }).unwrap();
+    cell.host(1, Cell::mobile_facts(1));
+    assert_eq!((cell.host_of(2), stands(&cell)), (Some(1), (false, false)));
+}
+
+#[test]
+fn a_host_that_was_in_maintenance_before_its_shutdown_is_so_afterwards() {
+    let mut cell = Cell::mobile(2);
+    cell.run(1, 1);
+    cell.apply(maintenance(true)).unwrap();
+    cell.apply(shut_down(false, Some(ShutdownPolicy::Migrate))).unwrap();
+    assert!(cell.fleet.may_leave(cell.fleet.container(vm_id(1)).unwrap()).is_ok(), "not stopped");
+    boot(&mut cell);
+    assert_eq!(stands(&cell), (true, false));
+}
+
+#[test]
+fn what_was_frozen_on_a_host_that_is_removed_starts_elsewhere() {
+    let mut cell = Cell::mobile(2);
+    let epoch = cell.run(1, 1);
+    cell.apply(shut_down(false, Some(ShutdownPolicy::Freeze))).unwrap();
+    cell.exited(1, 1, epoch, 143);
+    cell.apply(CommandBody::HostSilent { host: host_id(1) }).unwrap();
+    assert_eq!(cell.state_name(1), "exited");
+    cell.apply(CommandBody::RemoveHost { host: host_id(1) }).unwrap();
+    assert_eq!((cell.state_name(1), cell.fleet.drains().count()), ("waiting", 0));
+}

@@ -1,0 +1,333 @@
+//! Migrations: what is refused, what is held, what the nodes are told, and how each ends.
+
+use super::super::Fleet;
+use super::super::testing::*;
+use crate::assignment::{assignment_for, run_order};
+use crate::directory::directory_for;
+use berth_model::endpoint::EndpointDefaults;
+use berth_model::migration::MigrationCost;
+use berth_model::mobility::Manner::{Cold, Live};
+use berth_model::mobility::{Cause, Obstacle, Outcome};
+use berth_model::volume::DEFAULT_STORE;
+use berth_model::{
+    Bytes, Change, CommandBody, Epoch, Fact, FeatureLevel, FoundVm, Incarnation, MilliCpus, Quota,
+    Refusal, Rejection, RuleKind, Scope, Timestamp, VolumeWork, Want,
+};
+
+fn obstacle(cell: &mut Cell, body: CommandBody) -> Obstacle {
+    let before = cell.fleet.migrations().len();
+    let Err(Rejection::Immovable { why, .. }) = cell.apply(body) else { panic!("not refused so") };
+    assert_eq!(cell.fleet.migrations().len(), before);
+    *why
+}
+
+fn want(cell: &Cell, host: u8) -> &'static str {
+    let assignment = assignment_for(&cell.fleet, host_id(host));
+    match assignment.vms.get(&vm_id(1)).map(|order| &order.want) {
+        None => "nothing",
+        Some(Want::Run(_) | Want::Pause(_)) => "run",
+        Some(Want::Stop { .. }) => "stop",
+        Some(Want::Discard) => "discard",
+        Some(Want::Send { order, .. } | Want::Receive { order, .. }) if order.cancelled => "cancel",
+        Some(Want::Send { .. }) => "send",
+        Some(Want::Receive { .. }) => "receive",
+    }
+}
+
+fn outcome(cell: &Cell) -> &Outcome {
+    cell.fleet.ended_migrations().next_back().unwrap().outcome().unwrap()
+}
+
+fn placed(cell: &Cell, host: u8) -> u32 {
+    cell.fleet.load_of_host(cell.fleet.host(host_id(host)).unwrap()).placed
+}
+
+/// Container VM 1 on its way from host 1 to host 2, of three.
+fn under_way() -> Cell {
+    let mut cell = Cell::mobile(3);
+    cell.run(1, 1);
+    cell.apply(migrate(&[(1, 2)], Live)).unwrap();
+    cell
+}
+
+#[test]
+fn either_host_settles_a_live_migration_and_no_other_does() {
+    for teller in [1, 2] {
+        let mut cell = under_way();
+        let number = cell.fleet.migration_of(vm_id(1)).unwrap().number;
+        assert_eq!([1, 2, 3].map(|host| want(&cell, host)), ["send", "receive", "nothing"]);
+        assert_eq!(cell.moved(1, 3), Change::Nothing);
+        let since = cell.index;
+        cell.moved(1, teller);
+        assert_eq!(cell.fleet.hosts_changed_since(since).count(), 2);
+        assert_eq!([1, 2].map(|host| want(&cell, host)), ["nothing", "run"]);
+        assert_eq!([1, 2].map(|host| placed(&cell, host)), [0, 1]);
+        assert_eq!(cell.fleet.container(vm_id(1)).unwrap().epoch, Epoch(1));
+        assert_eq!(outcome(&cell).name(), "moved");
+        // What the other tells late does not settle the next one.
+        cell.apply(migrate(&[(1, 1)], Live)).unwrap();
+        let late = Fact::VmMoved { container: vm_id(1), number, cost: MigrationCost::default() };
+        assert_eq!(cell.observe(3 - teller, late), Change::Nothing);
+        cell.stayed(1, teller);
+        assert_eq!((cell.host_of(1), placed(&cell, 1)), (Some(2), 0));
+        assert_eq!(outcome(&cell), &Outcome::Failed { why: "the link broke".to_owned() });
+    }
+}
+
+#[test]
+fn the_room_on_the_target_is_held_beyond_the_reach_of_clients_and_quotas() {
+    let mut cell = Cell::mobile(2);
+    (2..=4).for_each(|n| _ = cell.run(n, 2));
+    cell.run(1, 1);
+    let quota = Quota { cpu: Some(MilliCpus::whole(4)), ..Quota::default() };
+    let defaults = EndpointDefaults::default();
+    cell.apply(CommandBody::ConfigureEndpoint { id: ENDPOINT, defaults, quota }).unwrap();
+    let usage = cell.fleet.usage(ENDPOINT);
+    cell.apply(migrate(&[(1, 2)], Live)).unwrap();
+    assert_eq!(cell.fleet.usage(ENDPOINT), usage);
+    let refused = cell.reserve(1, wish(""), on(2)).unwrap_err();
+    assert!(matches!(refused, Rejection::HostRefuses { refusal: Refusal::CpuShort { .. }, .. }));
+    let id = cell.fleet.reservations().next().unwrap().id;
+    assert_eq!(cell.apply_as_system(CommandBody::Release { ids: vec![id] }), Ok(Change::Nothing));
+    let expires_at = Some(Timestamp(cell.time + 10));
+    assert!(cell.apply(CommandBody::Extend { id, expires_at }).is_err());
+    assert_eq!(cell.fleet.reservations_of(ENDPOINT).count(), 0);
+}
+
+#[test]
+fn what_cannot_move_is_told_why() {
+    let mut cell = Cell::mobile(2);
+    cell.host(3, storing(3, &[100]));
+    cell.host(4, migrating(storing(4, &[104])));
+    cell.host(5, migrating(facts(5, "side", &[100])));
+    cell.create(1, 100, demand());
+    let to = |cell: &mut Cell, host| obstacle(cell, migrate(&[(1, host)], Live));
+    assert_eq!(to(&mut cell, 2), Obstacle::NotRunning);
+    let epoch = cell.start(1, 1);
+    assert_eq!(to(&mut cell, 2), Obstacle::Starting);
+    cell.started(1, 1, epoch);
+    assert!(matches!(to(&mut cell, 1), Obstacle::AlreadyThere { .. }));
+    assert!(to(&mut cell, 3).to_string().contains("move it cold"));
+    assert!(to(&mut cell, 4).to_string().starts_with("host-4 does not reach store-100"));
+    assert!(matches!(to(&mut cell, 5), Obstacle::Refused { refusal: Refusal::OtherCluster, .. }));
+    cell.apply(CommandBody::PauseContainer { id: vm_id(1), paused: true }).unwrap();
+    assert_eq!(to(&mut cell, 2), Obstacle::Paused);
+    cell.apply(CommandBody::PauseContainer { id: vm_id(1), paused: false }).unwrap();
+    let foreign = cell.apply_command(command(OTHER_ENDPOINT, migrate(&[(1, 2)], Live)));
+    assert_eq!(foreign, Err(Rejection::NoSuchContainer(vm_id(1))));
+    for moves in [&[][..], &[(1, 2), (1, 2)]] {
+        assert!(matches!(cell.apply(migrate(moves, Live)), Err(Rejection::Invalid { .. })));
+    }
+    cell.apply(CommandBody::HostSilent { host: host_id(1) }).unwrap();
+    assert_eq!(to(&mut cell, 2), Obstacle::SourceSilent);
+    let mut old = Cell::shared(2);
+    let refused = old.apply(migrate(&[(1, 2)], Cold));
+    assert!(matches!(
+        refused,
+        Err(Rejection::LevelTooLow { needed: FeatureLevel::AVAILABILITY, .. })
+    ));
+}
+
+#[test]
+fn rules_count_one_that_moves_on_both_hosts_and_never_against_itself() {
+    let mut cell = Cell::mobile(3);
+    cell.apply(rule(1, "app=a", RuleKind::AtMost { scope: Scope::Cluster, count: 2 })).unwrap();
+    cell.apply(rule(2, "app=a", RuleKind::Apart { scope: Scope::Host, unless_same: None }))
+        .unwrap();
+    cell.run_under(1, 1, "app=a");
+    cell.run_under(2, 2, "app=a");
+    assert!(obstacle(&mut cell, migrate(&[(1, 2)], Live)).to_string().contains("rule-2"));
+    // They may change places, since both have room.
+    let mut swapping = Cell { fleet: cell.fleet.clone(), log: Vec::new(), ..cell };
+    swapping.apply(migrate(&[(1, 2), (2, 1)], Live)).unwrap();
+    cell.apply(migrate(&[(1, 3)], Live)).unwrap();
+    assert_eq!(cell.fleet.broken_rules(), []);
+    cell.apply(CommandBody::RemoveRule { id: berth_model::RuleId::from_bytes([1; 16]) }).unwrap();
+    for host in [1, 3] {
+        assert!(obstacle(&mut cell, migrate(&[(2, host)], Live)).to_string().contains("rule-2"));
+    }
+}
+
+#[test]
+fn those_that_a_rule_keeps_together_move_as_one_and_only_they_exceed_a_limit() {
+    let mut cell = Cell::mobile(4);
+    cell.apply(rule(1, "app=a", RuleKind::Together { scope: Scope::Host })).unwrap();
+    (1..=3).for_each(|n| _ = cell.run_under(n, 1, "app=a"));
+    (4..=6).for_each(|n| _ = cell.run(n, 3));
+    assert!(obstacle(&mut cell, migrate(&[(1, 2), (2, 2)], Live)).to_string().contains("rule-1"));
+    let limit = |what: &str| Obstacle::Limit { what: what.to_owned(), most: 2 };
+    assert_eq!(obstacle(&mut cell, migrate(&[(4, 2), (5, 4), (6, 4)], Live)), limit("host host-3"));
+    cell.apply(migrate(&[(4, 2)], Live)).unwrap();
+    let all = || migrate(&[(1, 2), (2, 2), (3, 2)], Live);
+    assert_eq!(obstacle(&mut cell, all()), limit("host host-2"));
+    cell.moved(4, 2);
+    cell.apply(all()).unwrap();
+    (1..=3).for_each(|n| _ = cell.moved(n, 2));
+    assert_eq!(cell.fleet.broken_rules(), []);
+}
+
+#[test]
+fn one_that_others_are_to_be_near_does_not_leave_them_behind() {
+    let mut cell = Cell::mobile(2);
+    let near = RuleKind::Near { scope: Scope::Host, with: selector("app=db") };
+    cell.apply(rule(1, "app=web", near)).unwrap();
+    cell.run_under(1, 1, "app=db");
+    cell.run_under(2, 1, "app=web");
+    let rule = "rule-1".to_owned();
+    assert_eq!(obstacle(&mut cell, migrate(&[(1, 2)], Live)), Obstacle::LeavesBehind { rule });
+    cell.apply(migrate(&[(2, 2), (1, 2)], Live)).unwrap();
+}
+
+#[test]
+fn an_order_to_end_the_run_reaches_its_host_only_after_the_outcome() {
+    let id = vm_id(1);
+    for (body, then) in [
+        (CommandBody::StopContainer { id, order: None }, "stop"),
+        (CommandBody::RestartContainer { id, order: None }, "stop"),
+        (CommandBody::RemoveContainer { id, force: true }, "discard"),
+        (CommandBody::CancelMigration { container: id }, "run"),
+        (CommandBody::HostSilent { host: host_id(1) }, "run"),
+        (CommandBody::HostSilent { host: host_id(2) }, "run"),
+    ] {
+        for moves in [false, true] {
+            let mut cell = under_way();
+            let since = cell.index;
+            cell.apply(body.clone()).unwrap();
+            assert_eq!(cell.fleet.hosts_changed_since(since).count(), 2);
+            assert_eq!([1, 2].map(|host| want(&cell, host)), ["cancel"; 2], "{body:?}");
+            _ = if moves { cell.moved(1, 2) } else { cell.stayed(1, 1) };
+            let expected = if moves { ["nothing", then] } else { [then, "nothing"] };
+            assert_eq!([1, 2].map(|host| want(&cell, host)), expected, "{body:?}");
+            assert_eq!(outcome(&cell).name(), if moves { "moved" } else { "cancelled" });
+        }
+    }
+}
+
+#[test]
+fn a_run_that_ends_on_the_source_ends_its_migration() {
+    let mut cell = under_way();
+    cell.exited(1, 1, Epoch(1), 0);
+    assert_eq!((outcome(&cell).name(), placed(&cell, 2), want(&cell, 2)), ("failed", 0, "nothing"));
+}
+
+#[test]
+fn what_would_change_the_machine_waits_for_the_migration_and_the_other_way_round() {
+    let mut cell = Cell::mobile(2);
+    cell.apply_as_system(set_store(DEFAULT_STORE, Some(any_datastore()))).unwrap();
+    cell.create_volume(new_volume(1, 100)).unwrap();
+    cell.create_spec(1, 100, mounting(&[(1, true)]));
+    cell.run(1, 1);
+    cell.apply(migrate(&[(1, 2)], Live)).unwrap();
+    let (id, work) = (vm_id(1), VolumeWork::Snapshot { name: "one".to_owned(), keep: 0 });
+    let snapshot = CommandBody::StartVolumeJob { id: volume_id(1), work: Box::new(work) };
+    for body in [
+        CommandBody::PauseContainer { id, paused: true },
+        CommandBody::UpdateContainer { id, update: Box::default() },
+        CommandBody::ConnectContainer { id, nic: Box::new(nic(1)) },
+        CommandBody::DisconnectContainer { id, network: network_id(1) },
+        CommandBody::ResizeVolume { id: volume_id(1), size: Bytes::gib(50) },
+        snapshot.clone(),
+    ] {
+        assert!(matches!(cell.apply(body.clone()), Err(Rejection::Migrating { .. })), "{body:?}");
+    }
+    cell.moved(1, 2);
+    cell.apply(snapshot).unwrap();
+    assert!(matches!(obstacle(&mut cell, migrate(&[(1, 1)], Live)), Obstacle::VolumeBusy { .. }));
+}
+
+#[test]
+fn the_target_knows_the_network_beforehand_and_neighbours_and_ports_follow() {
+    let mut cell = Cell::mobile(2);
+    cell.create_network(new_network(1)).unwrap();
+    cell.create_spec(1, 100, attached(vec![nic(1)], vec![port(80, 80)]));
+    cell.run(1, 1);
+    cell.apply(migrate(&[(1, 2)], Live)).unwrap();
+    let mut sent = None;
+    let before = directory_for(&cell.fleet, host_id(2), &mut sent).unwrap();
+    assert_eq!(before.networks.len(), 1);
+    assert_eq!(before.neighbours[0].1.as_ref().unwrap().at, switch(1));
+    cell.moved(1, 2);
+    let after = directory_for(&cell.fleet, host_id(2), &mut sent).unwrap();
+    assert_eq!(after.neighbours[0].1.as_ref().unwrap().at, switch(2));
+    assert_eq!(after.ports.len(), 1);
+}
+
+#[test]
+fn a_cold_one_is_stopped_and_then_started_on_the_target_unless_somebody_stops_it() {
+    let mut cell = Cell::mobile(2);
+    let epoch = cell.run(1, 1);
+    cell.apply(migrate(&[(1, 2)], Cold)).unwrap();
+    assert_eq!(([1, 2].map(|host| want(&cell, host)), placed(&cell, 2)), (["stop", "nothing"], 1));
+    assert_eq!(cell.moved(1, 2), Change::Nothing);
+    cell.exited(1, 1, epoch, 143);
+    assert_eq!((cell.state_name(1), cell.host_of(1), placed(&cell, 2)), ("starting", Some(2), 1));
+    assert_eq!(outcome(&cell).name(), "moved");
+    cell.started(1, 2, epoch.next());
+    cell.apply(migrate(&[(1, 1)], Cold)).unwrap();
+    cell.apply(CommandBody::StopContainer { id: vm_id(1), order: None }).unwrap();
+    cell.exited(1, 2, epoch.next(), 143);
+    assert_eq!((cell.state_name(1), outcome(&cell).name()), ("exited", "cancelled"));
+}
+
+#[test]
+fn a_cold_one_whose_target_will_not_do_any_more_waits_for_any_host() {
+    let mut cell = Cell::mobile(2);
+    let epoch = cell.run(1, 1);
+    cell.apply(migrate(&[(1, 2)], Cold)).unwrap();
+    cell.apply(CommandBody::SetMaintenance { host: host_id(2), maintenance: true }).unwrap();
+    cell.exited(1, 1, epoch, 143);
+    assert_eq!((cell.state_name(1), outcome(&cell).name()), ("waiting", "failed"));
+}
+
+#[test]
+fn a_snapshot_keeps_open_and_ended_ones_and_the_oldest_are_forgotten() {
+    let mut cell = under_way();
+    let mut fleet = cell.fleet.clone();
+    for turn in 0..1100_u64 {
+        let open = fleet.migration_of(vm_id(1)).unwrap().clone();
+        let (container, number, cost) = (vm_id(1), open.number, MigrationCost::default());
+        let facts = vec![Fact::VmMoved { container, number, cost }];
+        let back = migrate(&[(1, open.from.as_bytes()[0])], Live);
+        for body in [CommandBody::Observe { host: open.to, facts }, back] {
+            fleet.apply(cell.index + turn, Timestamp(cell.time), command(ENDPOINT, body)).unwrap();
+        }
+    }
+    assert_eq!((fleet.ended_migrations().count(), fleet.ended_migration_count()), (1024, 1100));
+    let counts: Vec<u64> = fleet.migrations_ended_after(1098).map(|one| one.number.count).collect();
+    assert_eq!(counts, [1099, 1100]);
+    cell.fleet = Fleet::decode(&fleet.encode()).unwrap();
+    assert_eq!(
+        (cell.fleet.state_hash(), cell.fleet.encode()),
+        (fleet.state_hash(), fleet.encode())
+    );
+    assert_eq!(want(&cell, 2), "receive");
+}
+
+#[test]
+fn a_restored_cell_finds_a_run_where_it_moved_under_the_same_epoch() {
+    let mut cell = under_way();
+    let run = run_order(&cell.fleet, host_id(1), cell.fleet.container(vm_id(1)).unwrap()).unwrap();
+    let (container, datastore, started_at) = (vm_id(1), store_id(100), Some(Timestamp(5)));
+    let found = FoundVm { container, epoch: Epoch(1), datastore, started_at, run };
+    let found = Fact::VmFound(Box::new(found));
+    assert_eq!(cell.observe(3, found.clone()), Change::Nothing, "without a restore it is made up");
+    cell.fleet.begin_anew(cell.index, Incarnation(1_700_000_000));
+    assert_eq!((cell.fleet.migrations().len(), placed(&cell, 2)), (0, 0));
+    cell.observe(3, found.clone());
+    assert_eq!((cell.state_name(1), cell.host_of(1)), ("running", Some(3)));
+    assert_eq!(cell.fleet.ended_migrations().next_back().unwrap().reason.cause, Cause::Found);
+    assert_eq!(cell.observe(1, found), Change::Nothing, "what the source told earlier");
+}
+
+#[test]
+fn a_start_that_fails_after_a_cold_move_is_tried_again_by_the_restart_policy() {
+    let mut cell = Cell::mobile(2);
+    let restart = berth_model::RestartPolicy::Always;
+    cell.create_spec(1, 100, berth_model::ContainerSpec { restart, ..spec(demand()) });
+    let epoch = cell.run(1, 1);
+    cell.apply(migrate(&[(1, 2)], Cold)).unwrap();
+    cell.exited(1, 1, epoch, 143);
+    cell.exited(1, 2, epoch.next(), 128);
+    let restarts = cell.fleet.container(vm_id(1)).unwrap().restarts;
+    assert_eq!((restarts.count, restarts.pause_ms, restarts.due.is_some()), (1, 100, true));
+}

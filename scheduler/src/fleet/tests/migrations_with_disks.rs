@@ -1,0 +1,168 @@
+//! Migrations whose target does not reach the disks: where copies go, what is refused, and what is deleted.
+
+use super::super::Fleet;
+use super::super::testing::*;
+use crate::assignment::assignment_for;
+use crate::mobility::{Mover, Usage, moves_for};
+use berth_model::migration::{MIRRORS_LABEL, Progress};
+use berth_model::mobility::Manner::{Cold, Live};
+use berth_model::volume::{DEFAULT_STORE, Mount};
+use berth_model::{
+    Bytes, Change, CommandBody, Fact, FeatureLevel, Incarnation, JobReport, JobState, Timestamp,
+    VolumeSnapshot, VolumeWork, Want,
+};
+
+/// Each host has datastore 100 + n to itself. Container VM 1 runs on host 1, with its image and volume 1.
+fn apart(hosts: u8) -> Cell {
+    let mut cell = Cell::new();
+    cell.raise_level(FeatureLevel::NEWEST);
+    (1..=hosts).for_each(|n| mirroring(&mut cell, n, &[100 + n]));
+    cell.apply(new_image(&["busybox:latest"], 101)).unwrap();
+    cell.apply_as_system(set_store(DEFAULT_STORE, Some(any_datastore()))).unwrap();
+    cell.create_volume(new_volume(1, 101)).unwrap();
+    cell.create_spec(1, 101, mounting(&[(1, true)]));
+    cell.run(1, 1);
+    cell
+}
+
+fn mirroring(cell: &mut Cell, n: u8, datastores: &[u8]) {
+    let mut facts = migrating(storing(n, datastores));
+    facts.labels.insert(MIRRORS_LABEL.to_owned(), "1".to_owned());
+    cell.host(n, facts);
+}
+
+fn charged(cell: &Cell) -> [Bytes; 2] {
+    [101, 102].map(|n| cell.fleet.datastore(store_id(n)).unwrap().charged)
+}
+
+/// Where its delta and its volume lie.
+fn places(cell: &Cell) -> [u8; 2] {
+    let (vm, volume) = (cell.fleet.container(vm_id(1)), cell.fleet.volume(volume_id(1)));
+    [vm.unwrap().datastore, volume.unwrap().datastore()].map(|id| id.unwrap().as_bytes()[0])
+}
+
+fn discards(cell: &Cell, host: u8) -> Option<u8> {
+    let order = assignment_for(&cell.fleet, host_id(host)).vms.remove(&vm_id(1))?;
+    (order.want == Want::Discard).then(|| order.datastore.as_bytes()[0])
+}
+
+/// The volume's job is done; answers what it was.
+fn end_job(cell: &mut Cell, snapshots: Option<Vec<VolumeSnapshot>>) -> VolumeWork {
+    let job = cell.fleet.volume(volume_id(1)).unwrap().job.clone().unwrap();
+    let report = JobReport { state: JobState::Done { note: String::new() }, snapshots };
+    let (id, since) = (volume_id(1), job.since);
+    cell.apply_as_system(CommandBody::TellVolumeJob { id, since, report: report.into() }).unwrap();
+    job.work
+}
+
+fn refusal(cell: &mut Cell, body: CommandBody) -> String {
+    cell.apply(body).unwrap_err().to_string()
+}
+
+#[test]
+fn disks_are_charged_at_both_ends_until_the_run_has_moved_and_the_old_ones_are_deleted() {
+    let mut cell = apart(2);
+    let [all, _] = charged(&cell);
+    cell.apply(migrate(&[(1, 2)], Live)).unwrap();
+    assert_eq!((charged(&cell), places(&cell)), ([all, all], [101, 101]));
+    let told = assignment_for(&cell.fleet, host_id(2)).vms.remove(&vm_id(1)).unwrap();
+    let Want::Receive { run, order } = told.want else { panic!("{told:?}") };
+    let Some(Mount::Volume(mount)) = run.spec.mounts().next() else { panic!("{run:?}") };
+    let volume = mount.found.unwrap().datastore().unwrap();
+    let image = order.copies.image.as_ref().unwrap().to;
+    assert_eq!([told.datastore, volume, run.image_datastore, image], [store_id(102); 4]);
+    assert_eq!(Fleet::decode(&cell.fleet.encode()).unwrap().state_hash(), cell.fleet.state_hash());
+
+    cell.moved(1, 1);
+    assert_eq!(
+        (places(&cell), discards(&cell, 1), discards(&cell, 2)),
+        ([102; 2], Some(101), None)
+    );
+    let now = assignment_for(&cell.fleet, host_id(2)).vms.remove(&vm_id(1)).unwrap();
+    let Want::Run(same) = now.want else { panic!("{now:?}") };
+    assert_eq!((now.datastore, same.image_datastore), (store_id(102), store_id(102)));
+    let cleared = end_job(&mut cell, None);
+    assert!(matches!(cleared, VolumeWork::Clear { datastore, .. } if datastore == store_id(101)));
+    assert_eq!(charged(&cell), [Bytes::ZERO, all]);
+    // The order to delete the old delta would meet the new one.
+    assert!(refusal(&mut cell, migrate(&[(1, 1)], Live)).contains("still being deleted"));
+    cell.discarded(1, 1);
+    cell.apply(migrate(&[(1, 1)], Live)).unwrap();
+    assert_eq!(cell.fleet.migration_of(vm_id(1)).unwrap().copies.image, None);
+}
+
+#[test]
+fn copies_of_one_that_stayed_are_deleted_and_those_of_one_that_was_forgotten_are_not() {
+    let mut cell = apart(2);
+    let before = charged(&cell);
+    cell.apply(migrate(&[(1, 2)], Live)).unwrap();
+    cell.stayed(1, 2);
+    assert_eq!(
+        (places(&cell), discards(&cell, 1), discards(&cell, 2)),
+        ([101; 2], None, Some(102))
+    );
+    let cleared = end_job(&mut cell, None);
+    assert!(matches!(cleared, VolumeWork::Clear { datastore, .. } if datastore == store_id(102)));
+    cell.discarded(1, 2);
+    assert_eq!(charged(&cell), before);
+
+    cell.apply(migrate(&[(1, 2)], Live)).unwrap();
+    cell.fleet.begin_anew(cell.index, Incarnation(1_700_000_000));
+    assert_eq!((discards(&cell, 2), cell.fleet.volumes_at_work().count()), (None, 0));
+}
+
+#[test]
+fn no_delta_goes_where_a_host_that_has_lost_the_datastore_is_still_to_delete_one() {
+    let mut cell = apart(2);
+    mirroring(&mut cell, 3, &[102]);
+    cell.apply(migrate(&[(1, 2)], Live)).unwrap();
+    mirroring(&mut cell, 2, &[]);
+    cell.stayed(1, 1);
+    end_job(&mut cell, None);
+    assert!(refusal(&mut cell, migrate(&[(1, 3)], Live)).contains("still being deleted"));
+}
+
+#[test]
+fn what_is_not_copied_is_refused_by_name() {
+    let mut cell = apart(2);
+    let live = || migrate(&[(1, 2)], Live);
+    assert!(refusal(&mut cell, migrate(&[(1, 2)], Cold)).contains("only a live migration"));
+    let shut = |maintenance| CommandBody::SetDatastoreMaintenance {
+        datastore: store_id(102),
+        maintenance,
+    };
+    cell.apply_as_system(shut(true)).unwrap();
+    assert!(refusal(&mut cell, live()).contains("host-2 will not do"));
+    cell.apply_as_system(shut(false)).unwrap();
+    cell.create_spec(2, 101, mounting(&[(1, true)]));
+    assert!(refusal(&mut cell, live()).contains("volume data-1 is another container's too"));
+    let work = Box::new(VolumeWork::Snapshot { name: "one".to_owned(), keep: 0 });
+    cell.apply(CommandBody::StartVolumeJob { id: volume_id(1), work }).unwrap();
+    let taken = VolumeSnapshot { name: "one".to_owned(), taken_at: Timestamp(1) };
+    end_job(&mut cell, Some(vec![taken]));
+    assert!(refusal(&mut cell, live()).contains("volume data-1 has snapshots"));
+}
+
+#[test]
+fn a_drain_copies_disks_but_rather_takes_a_host_that_reaches_them() {
+    let mut cell = apart(2);
+    cell.apply_as_system(CommandBody::DrainHost { host: host_id(1) }).unwrap();
+    let planned = Mover::default().plan(&cell.fleet, &Usage::default(), Timestamp(cell.time));
+    assert_eq!(planned[0].moves[0].to, host_id(2));
+    mirroring(&mut cell, 3, &[101]);
+    assert_eq!(moves_for(&cell.fleet, vm_id(1), None, false).unwrap()[0].to, host_id(3));
+}
+
+#[test]
+fn how_far_it_is_counts_from_its_source_alone() {
+    let mut cell = apart(2);
+    cell.apply(migrate(&[(1, 2)], Live)).unwrap();
+    let number = cell.fleet.migration_of(vm_id(1)).unwrap().number;
+    let progress = Progress { left: Bytes(1), total: Bytes(2) };
+    let fact = Fact::VmMoving { container: vm_id(1), number, progress };
+    assert_eq!(cell.observe(2, fact.clone()), Change::Nothing);
+    cell.observe(1, fact.clone());
+    assert_eq!(cell.fleet.migration_of(vm_id(1)).unwrap().progress, Some(progress));
+    cell.moved(1, 1);
+    assert_eq!(cell.observe(1, fact), Change::Nothing);
+}

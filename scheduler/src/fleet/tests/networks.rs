@@ -1,0 +1,444 @@
+//! Networks through commands and facts: subnets, addresses, ports, and who is told.
+
+use super::super::Fleet;
+use super::super::testing::*;
+use crate::assignment::assignment_for;
+use berth_model::change::Change;
+use berth_model::command::{CommandBody, Decision, NewContainer, NewNetwork};
+use berth_model::network::DEFAULT_NETWORK;
+use berth_model::rejection::NameKind;
+use berth_model::{
+    ContainerId, ContainerSpec, Deed, Epoch, FeatureLevel, HostPort, Named, NetworkId, Nic,
+    PublishedPort, Rejection, RestartPolicy, Subnet, Timestamp, Want,
+};
+use std::net::Ipv4Addr;
+
+pub(super) fn start(n: u8) -> CommandBody {
+    CommandBody::StartContainer { id: vm_id(n) }
+}
+
+pub(super) fn connect(n: u8, nic: Nic) -> CommandBody {
+    CommandBody::ConnectContainer { id: vm_id(n), nic: Box::new(nic) }
+}
+
+pub(super) fn disconnect(n: u8, network: u8) -> CommandBody {
+    CommandBody::DisconnectContainer { id: vm_id(n), network: network_id(network) }
+}
+
+pub(super) fn remove_network(n: u8) -> CommandBody {
+    CommandBody::RemoveNetwork { id: network_id(n) }
+}
+
+pub(super) fn at(network: u8, address: &str) -> Nic {
+    Nic { address: address.parse().unwrap(), fixed: true, ..nic(network) }
+}
+
+pub(super) fn addresses(cell: &Cell, n: u8) -> Vec<String> {
+    cell.attachments(n).nics.iter().map(|nic| nic.address.to_string()).collect()
+}
+
+pub(super) fn taken(cell: &Cell, n: u8) -> Vec<u16> {
+    cell.attachments(n).ports.iter().map(|port| port.taken).collect()
+}
+
+fn subnet(cell: &Cell, id: NetworkId) -> String {
+    cell.fleet.network(id).unwrap().subnet.to_string()
+}
+
+fn drawn(n: u8, name: &str) -> NewNetwork {
+    NewNetwork { name: name.to_owned(), subnet: None, ..new_network(n) }
+}
+
+/// Networks that came, went, were joined or left, as their owner was told.
+fn told(cell: &Cell, after: u64) -> Vec<(String, Deed)> {
+    let all = cell.fleet.happenings_after(after).unwrap().map(|happening| &happening.told);
+    let networks = all.filter_map(|told| match &told.subject {
+        Named::Network { name, .. } => Some((name.clone(), told.deed.clone())),
+        Named::Container { .. } | Named::Image { .. } | Named::Volume { .. } => None,
+    });
+    networks.collect()
+}
+
+#[test]
+fn subnets_are_drawn_as_docker_draws_them_and_never_overlap_in_one_endpoint() {
+    let mut cell = Cell::with_networks(1);
+    cell.create_network(drawn(3, "a")).unwrap();
+    cell.create_network(drawn(4, DEFAULT_NETWORK)).unwrap();
+    cell.create_network(drawn(5, "b")).unwrap();
+    let subnets = [3, 4, 5].map(|n| subnet(&cell, network_id(n)));
+    assert_eq!(subnets, ["172.18.0.0/16", "172.17.0.0/16", "172.19.0.0/16"]);
+    cell.apply(remove_network(3)).unwrap();
+    cell.create_network(drawn(6, "c")).unwrap();
+    assert_eq!(subnet(&cell, network_id(6)), "172.18.0.0/16");
+    // Twelve more of them, and then the next pool begins.
+    for n in 7..=19 {
+        cell.create_network(drawn(n, &format!("n{n}"))).unwrap();
+    }
+    assert_eq!(subnet(&cell, network_id(18)), "172.31.0.0/16");
+    assert_eq!(subnet(&cell, network_id(19)), "192.168.0.0/20");
+
+    let wide = Subnet { address: Ipv4Addr::new(10, 0, 0, 0), prefix: 12 };
+    let refused = cell.create_network(NewNetwork { subnet: Some(wide), ..new_network(20) });
+    let (subnet, network) = (wide.to_string(), "net-1".to_owned());
+    assert_eq!(refused, Err(Rejection::SubnetTaken { subnet, network }));
+    // Another endpoint does not see them.
+    let new = NewNetwork { id: network_id(20), ..new_network(1) };
+    let body = CommandBody::CreateNetwork(Box::new(new));
+    cell.apply_command(command(OTHER_ENDPOINT, body)).unwrap();
+    assert_eq!(
+        cell.apply(remove_network(20)),
+        Err(Rejection::NoSuchNetwork(network_id(20).to_string()))
+    );
+}
+
+#[test]
+fn what_is_wrong_with_a_network_is_said() {
+    let mut cell = Cell::with_networks(1);
+    let name = "net-1".to_owned();
+    let named = cell.create_network(NewNetwork { name: name.clone(), ..new_network(3) });
+    let kind = NameKind::Network;
+    assert_eq!(named, Err(Rejection::NameTaken { kind, name, holder: None }));
+    let outside = Ipv4Addr::new(10, 4, 0, 1);
+    let wrong: [fn(&mut NewNetwork, Ipv4Addr); 12] = [
+        |new, _| new.name = "a/b".to_owned(),
+        |new, _| new.id = network_id(1),
+        |new, _| new.mtu = 1401,
+        |new, _| new.mtu = 575,
+        |new, _| (new.mtu, new.subnet6) = (1279, Some("fd00:1::/64".parse().unwrap())),
+        |new, outside| new.gateway = Some(outside),
+        |new, _| new.gateway = new.subnet.map(|subnet| subnet.address),
+        |new, outside| new.range = Some(Subnet { address: outside, prefix: 30 }),
+        |new, outside| new.reserved = [("router".to_owned(), outside)].into(),
+        |new, _| {
+            let many = (0..257).map(|n| (n.to_string(), Ipv4Addr::new(10, 3, 0, 2)));
+            new.reserved = many.collect();
+        },
+        |new, outside| new.subnet = Some(Subnet { address: outside, prefix: 24 }),
+        |new, _| new.labels = [("note".to_owned(), "x".repeat(16 << 10))].into(),
+    ];
+    for (n, change) in wrong.into_iter().enumerate() {
+        let mut new = new_network(3);
+        change(&mut new, outside);
+        let refused = cell.create_network(new);
+        assert!(matches!(refused, Err(Rejection::Invalid { .. })), "{n}: {refused:?}");
+    }
+}
+
+#[test]
+fn a_subnet_in_which_no_machine_can_be_is_refused() {
+    let mut cell = Cell::with_networks(1);
+    let ipv4 = ["0.1.0.0/16", "127.5.0.0/24", "224.1.0.0/16", "240.0.0.0/8", "255.255.255.0/24"];
+    let ipv4 =
+        ipv4.map(|text| NewNetwork { subnet: Some(text.parse().unwrap()), ..new_network(3) });
+    let ipv6 = ["::ffff:0:0/96", "64:ff9b::/96", "fe80::/64", "ff02::/64"];
+    let ipv6 =
+        ipv6.map(|text| NewNetwork { subnet6: Some(text.parse().unwrap()), ..new_network(3) });
+    for new in ipv4.into_iter().chain(ipv6) {
+        let refused = cell.create_network(new).unwrap_err().to_string();
+        assert!(refused.contains("one that machines can be in"), "{refused}");
+    }
+    let subnet = Some("223.255.255.0/24".parse().unwrap());
+    let subnet6 = Some("2001:db8::/64".parse().unwrap());
+    cell.create_network(NewNetwork { subnet, subnet6, ..new_network(3) }).unwrap();
+}
+
+#[test]
+fn an_address_is_held_until_its_holder_goes_and_then_drawn_next() {
+    let mut cell = Cell::with_networks(1);
+    for n in 1..=5 {
+        cell.create_spec(n, 100, attached(vec![nic(1)], Vec::new()));
+    }
+    assert_eq!(addresses(&cell, 1), ["10.1.0.2"]);
+    assert_eq!(cell.attachments(1).nics[0].mac, [0x02, 0x42, 10, 1, 0, 2]);
+    let full = cell.apply(new_container(6, attached(vec![nic(1)], Vec::new())));
+    let (network, range) = ("net-1".to_owned(), "10.1.0.0/29".to_owned());
+    assert_eq!(full, Err(Rejection::NetworkFull { network, range }));
+    let epoch = cell.run(3, 1);
+    cell.exited(3, 1, epoch, 0);
+    assert_eq!(cell.fleet.network_users(network_id(1)).count(), 5, "also while it is down");
+    cell.apply(CommandBody::RemoveContainer { id: vm_id(3), force: false }).unwrap();
+    cell.create_spec(6, 100, attached(vec![nic(1)], Vec::new()));
+    assert_eq!(addresses(&cell, 6), ["10.1.0.4"], "although files of the other are left");
+    cell.discarded(3, 1);
+    cell.apply(disconnect(2, 1)).unwrap();
+    cell.create_spec(7, 100, attached(vec![nic(1)], Vec::new()));
+    assert_eq!(addresses(&cell, 7), ["10.1.0.3"]);
+}
+
+#[test]
+fn an_address_of_the_clients_choice_is_one_that_a_container_may_have() {
+    let mut cell = Cell::with_networks(1);
+    let reserved = [("router".to_owned(), Ipv4Addr::new(10, 3, 0, 2))].into();
+    cell.create_network(NewNetwork { reserved, ..new_network(3) }).unwrap();
+    cell.create_spec(1, 100, attached(vec![at(3, "10.3.0.4")], Vec::new()));
+    cell.create_spec(2, 100, attached(vec![nic(3)], Vec::new()));
+    assert_eq!(addresses(&cell, 2), ["10.3.0.3"]);
+    cell.create_spec(3, 100, attached(vec![nic(3)], Vec::new()));
+    assert_eq!(addresses(&cell, 3), ["10.3.0.5"]);
+
+    let mut create = |nic: Nic| cell.apply(new_container(4, attached(vec![nic], Vec::new())));
+    for address in ["10.3.0.0", "10.3.0.1", "10.3.0.2", "10.3.0.7", "10.4.0.2"] {
+        assert!(matches!(create(at(3, address)), Err(Rejection::Invalid { .. })), "{address}");
+    }
+    let group = Nic { mac: [1, 0, 0, 0, 0, 1], ..nic(3) };
+    assert!(matches!(create(group), Err(Rejection::Invalid { .. })));
+    assert_eq!(create(nic(9)), Err(Rejection::NoSuchNetwork(network_id(9).to_string())));
+    let twice = new_container(4, attached(vec![nic(1), nic(1)], Vec::new()));
+    assert!(matches!(cell.apply(twice), Err(Rejection::Invalid { .. })));
+}
+
+#[test]
+fn a_restored_cell_can_be_told_of_each_container_with_its_networks() {
+    let mut cell = Cell::with_networks(1);
+    let called = |length| Nic { aliases: vec!["x".repeat(length)], ..nic(1) };
+    let refused = cell.apply(new_container(1, attached(vec![called(4 << 10)], Vec::new())));
+    assert!(refused.unwrap_err().to_string().contains("size of aliases and links"));
+    let described = |length| ContainerSpec {
+        environment: vec!["x".repeat(length)],
+        ..attached(vec![called(4000)], Vec::new())
+    };
+    let refused = cell.apply(new_container(1, described(895 << 10))).unwrap_err();
+    assert!(refused.to_string().contains("at most 917504 bytes together"), "{refused}");
+    cell.create_spec(1, 100, described(885 << 10));
+    cell.apply(connect(1, nic(2))).unwrap();
+    let labels = [("note".to_owned(), "x".repeat(15 << 10))].into();
+    cell.create_network(NewNetwork { labels, ..new_network(3) }).unwrap();
+    let refused = cell.apply(connect(1, nic(3))).unwrap_err();
+    assert!(refused.to_string().contains("at most 917504 bytes together"), "{refused}");
+    assert_eq!(cell.attachments(1).nics.len(), 2);
+}
+
+#[test]
+fn what_runs_comes_to_networks_and_leaves_them() {
+    let mut cell = Cell::with_networks(1);
+    cell.create_spec(1, 100, attached(vec![nic(1)], Vec::new()));
+    let since = cell.index;
+    let epoch = cell.run(1, 1);
+    let deed = |name: &str, deed: Deed| (name.to_owned(), deed);
+    assert_eq!(told(&cell, since), [deed("net-1", Deed::Connected)]);
+    let since = cell.index;
+    cell.apply(connect(1, nic(2))).unwrap();
+    assert_eq!(cell.fleet.hosts_changed_since(since).count(), 1, "its node is told");
+    assert_eq!(told(&cell, since), [deed("net-2", Deed::Connected)]);
+    let Want::Run(run) = &assignment_for(&cell.fleet, host_id(1)).vms[&vm_id(1)].want else {
+        panic!("it runs");
+    };
+    let nics = &run.spec.network.attachments().unwrap().nics;
+    let found = |nic: &Nic| (nic.slot, nic.found.as_ref().unwrap().name.clone());
+    let told_to_node: Vec<_> = nics.iter().map(found).collect();
+    assert_eq!(told_to_node, [(0, "net-1".to_owned()), (1, "net-2".to_owned())]);
+
+    let again = cell.apply(connect(1, nic(2))).unwrap_err();
+    assert!(again.to_string().contains("container vm-1, which is on it already"), "{again}");
+    assert!(matches!(cell.apply(remove_network(1)), Err(Rejection::InUse { .. })));
+    cell.apply(disconnect(1, 1)).unwrap();
+    assert!(matches!(cell.apply(disconnect(1, 1)), Err(Rejection::Invalid { .. })));
+    cell.apply(connect(1, nic(1))).unwrap();
+    assert_eq!(cell.attachments(1).nics[1].slot, 0, "the least that is free");
+    let since = cell.index;
+    cell.exited(1, 1, epoch, 0);
+    let left = ["net-1", "net-2"].map(|name| deed(name, Deed::Disconnected));
+    assert_eq!(told(&cell, since), left);
+
+    // Whoever is down does not keep a network.
+    cell.apply(remove_network(1)).unwrap();
+    let gone = Err(Rejection::NoSuchNetwork(network_id(1).to_string()));
+    assert_eq!(cell.apply(start(1)), gone);
+    cell.apply(disconnect(1, 1)).unwrap();
+    cell.run(1, 1);
+    // One that has the way out alone stays as it is.
+    cell.create(2, 100, demand());
+    assert!(matches!(cell.apply(connect(2, nic(2))), Err(Rejection::Invalid { .. })));
+}
+
+#[test]
+fn a_port_is_that_of_the_first_who_starts() {
+    let mut cell = Cell::with_networks(1);
+    for (n, ports) in [(1, vec![port(80, 80)]), (2, vec![port(80, 80)]), (3, vec![port(80, 82); 2])]
+    {
+        cell.create_spec(n, 100, attached(vec![nic(1)], ports));
+    }
+    let epoch = cell.run(1, 1);
+    let refused = cell.apply(start(2));
+    let (port, holder) = ("0.0.0.0:80".to_owned(), "container vm-1".to_owned());
+    assert_eq!(refused, Err(Rejection::PortTaken { port, holder }));
+    cell.run(3, 1);
+    assert_eq!(taken(&cell, 3), [81, 82]);
+    // A restart by its client keeps it.
+    cell.apply(CommandBody::RestartContainer { id: vm_id(1), order: None }).unwrap();
+    cell.exited(1, 1, epoch, 0);
+    assert_eq!(cell.state_name(1), "waiting");
+    assert!(cell.apply(start(2)).is_err());
+    cell.apply(CommandBody::StopContainer { id: vm_id(1), order: None }).unwrap();
+    cell.apply(start(2)).unwrap();
+    assert_eq!(taken(&cell, 2), [80]);
+}
+
+#[test]
+fn a_container_publishes_no_more_ports_than_a_start_can_look_for() {
+    let mut cell = Cell::with_networks(1);
+    let with = |count| attached(vec![nic(1)], vec![port(0, 0); count]);
+    cell.apply(new_container(1, with(256))).unwrap();
+    let refused = cell.apply(new_container(2, with(257)));
+    assert!(matches!(refused, Err(Rejection::Invalid { .. })), "{refused:?}");
+}
+
+#[test]
+fn a_port_of_one_address_excludes_that_of_all_and_no_other() {
+    let mut cell = Cell::with_networks(2);
+    let own = |last| PublishedPort { address: Ipv4Addr::new(192, 0, 2, last), ..port(80, 80) };
+    for (n, port) in [(1, own(1)), (2, own(2)), (3, port(80, 80)), (4, port(0, 0))] {
+        cell.create_spec(n, 100, attached(vec![nic(1)], vec![port]));
+    }
+    cell.run(1, 1);
+    cell.run(2, 1);
+    assert!(matches!(cell.apply(start(3)), Err(Rejection::PortTaken { .. })));
+    cell.run(4, 1);
+    assert_eq!(taken(&cell, 4), [32_768]);
+}
+
+#[test]
+fn a_restart_by_policy_waits_for_its_port() {
+    let mut cell = Cell::with_networks(1);
+    let own = attached(vec![nic(1)], vec![port(80, 80)]);
+    cell.create_spec(1, 100, ContainerSpec { restart: RestartPolicy::Always, ..own.clone() });
+    cell.create_spec(2, 100, own);
+    let epoch = cell.run(1, 1);
+    cell.exited(1, 1, epoch, 1);
+    let other = cell.run(2, 1);
+    let pass = |cell: &mut Cell| {
+        cell.time = cell.fleet.next_expiry().expect("it is started again").0;
+        cell.apply(CommandBody::Release { ids: Vec::new() }).unwrap();
+    };
+    pass(&mut cell);
+    assert_eq!(cell.state_name(1), "exited");
+    cell.exited(2, 1, other, 0);
+    pass(&mut cell);
+    assert_eq!((cell.state_name(1), taken(&cell, 1)), ("waiting", vec![80]));
+}
+
+#[test]
+fn others_find_it_by_its_names_where_it_runs() {
+    let mut cell = Cell::with_networks(2);
+    let aliases = vec!["Web".to_owned(), "vm-1".to_owned()];
+    cell.create_spec(1, 100, attached(vec![Nic { aliases, ..nic(1) }], vec![port(80, 80)]));
+    cell.run(1, 2);
+    let neighbour = |cell: &Cell| {
+        let all = cell.fleet.whereabouts().neighbours;
+        let one = all.values().next().expect("one that runs");
+        (one.names.join(" "), one.at)
+    };
+    let id = vm_id(1).short();
+    assert_eq!(neighbour(&cell), (format!("vm-1 web {id}"), switch(2)));
+    cell.apply(CommandBody::RenameContainer { id: vm_id(1), name: "New".to_owned() }).unwrap();
+    assert_eq!(neighbour(&cell), (format!("new web vm-1 {id}"), switch(2)));
+    // Its host's switch was made anew, with another key.
+    cell.host(2, switched(7, facts(2, "main", &[100])));
+    assert_eq!(neighbour(&cell).1, switch(7));
+    let published = cell.fleet.whereabouts().published;
+    let key =
+        HostPort { protocol: port(80, 80).protocol, port: 80, address: Ipv4Addr::UNSPECIFIED };
+    let (cluster, target) = published.get(&key).unwrap().at.clone().unwrap();
+    assert_eq!(
+        (cluster, target.address, target.at),
+        (CLUSTER, Ipv4Addr::new(10, 1, 0, 2), switch(7))
+    );
+}
+
+#[test]
+fn networks_are_known_at_their_level_unless_some_host_does_not_know_them() {
+    let mut cell = Cell::new();
+    assert!(!cell.fleet.knows_networks());
+    let refused = cell.create_network(new_network(1));
+    assert!(matches!(refused, Err(Rejection::LevelTooLow { .. })), "{refused:?}");
+    cell.raise_level(FeatureLevel::NETWORKS);
+    assert!(cell.fleet.knows_networks(), "before there are hosts");
+    cell.host(1, switched(1, facts(1, "main", &[100])));
+    assert!(cell.fleet.knows_networks());
+    cell.host(2, facts(2, "main", &[100]));
+    assert!(!cell.fleet.knows_networks());
+    cell.apply(CommandBody::HostSilent { host: host_id(2) }).unwrap();
+    assert!(!cell.fleet.knows_networks(), "it may come back");
+    cell.apply_as_system(CommandBody::RemoveHost { host: host_id(2) }).unwrap();
+    assert!(cell.fleet.knows_networks());
+}
+
+#[test]
+fn a_host_without_a_switch_takes_networks_from_nobody_else() {
+    let mut cell = Cell::with_networks(1);
+    cell.host(2, facts(2, "main", &[100]));
+    assert!(cell.fleet.knows_networks());
+    cell.create_spec(1, 100, attached(vec![nic(1)], Vec::new()));
+    cell.apply(start(1)).unwrap();
+    let place = |n| Decision::Host { host: host_id(n), epoch: Epoch(1) };
+    assert!(cell.place(1, place(2)).is_err(), "it could not carry its frames");
+    cell.place(1, place(1)).unwrap();
+}
+
+#[test]
+fn an_endpoint_goes_with_its_default_network_and_with_no_other() {
+    let mut cell = Cell::with_networks(1);
+    for new in [drawn(3, DEFAULT_NETWORK), drawn(4, "a")] {
+        let body = CommandBody::CreateNetwork(Box::new(new));
+        cell.apply_command(command(OTHER_ENDPOINT, body)).unwrap();
+    }
+    let remove = || CommandBody::RemoveEndpoint { id: OTHER_ENDPOINT };
+    assert!(matches!(cell.apply_as_system(remove()), Err(Rejection::InUse { .. })));
+    cell.apply_as_system(remove_network(4)).unwrap();
+    cell.apply_as_system(remove()).unwrap();
+    assert!(cell.fleet.network(network_id(3)).is_none());
+}
+
+#[test]
+fn a_snapshot_has_networks_and_what_is_on_them() {
+    let mut cell = Cell::with_networks(1);
+    cell.create_spec(1, 100, attached(vec![nic(1), nic(2)], vec![port(80, 80)]));
+    cell.run(1, 1);
+    let mut decoded = Fleet::decode(&cell.fleet.encode()).unwrap();
+    decoded.check_invariants().unwrap();
+    assert_eq!(decoded.state_hash(), cell.fleet.state_hash());
+    assert_eq!(decoded.network(network_id(1)), cell.fleet.network(network_id(1)));
+    // What it draws next does not hang on what it remembers of the last time.
+    let body = new_container(2, attached(vec![nic(1)], Vec::new()));
+    let (index, time) = (cell.index + 1, Timestamp(cell.time + 1));
+    decoded.apply(index, time, command(ENDPOINT, body.clone())).unwrap();
+    cell.apply(body).unwrap();
+    assert_eq!(decoded.state_hash(), cell.fleet.state_hash());
+}
+
+/// Each is drawn without a look at those before it, or this would take minutes.
+#[test]
+fn a_network_holds_twenty_thousand() {
+    let mut cell = Cell::with_networks(1);
+    cell.create_network(drawn(3, "large")).unwrap();
+    let mut fleet = cell.fleet.clone();
+    let mut apply = |n: u32, body: CommandBody| {
+        let (index, time) = (cell.index + u64::from(n), Timestamp(cell.time + u64::from(n)));
+        fleet.apply(index, time, command(ENDPOINT, body)).unwrap()
+    };
+    let id = |n: u32| {
+        let mut bytes = [9; 32];
+        bytes[..4].copy_from_slice(&n.to_be_bytes());
+        ContainerId::from_bytes(bytes)
+    };
+    let create = |n: u32| {
+        CommandBody::CreateContainer(Box::new(NewContainer {
+            id: id(n),
+            name: format!("many-{n}"),
+            spec: attached(vec![nic(3)], Vec::new()),
+            labels: Default::default(),
+            reservation: None,
+        }))
+    };
+    for n in 1..=20_000 {
+        assert_eq!(apply(n, create(n)), Change::ContainerCreated { container: id(n) });
+    }
+    apply(20_001, CommandBody::RemoveContainer { id: id(300), force: false });
+    apply(20_002, create(20_002));
+    let address = |n: u32| {
+        let vm = fleet.container(id(n)).unwrap();
+        vm.spec.network.attachments().unwrap().nics[0].address
+    };
+    assert_eq!(address(20_000), Ipv4Addr::new(172, 18, 78, 33));
+    assert_eq!(address(20_002), Ipv4Addr::new(172, 18, 1, 45));
+}

@@ -1,0 +1,51 @@
+//! Container VMs that rules keep in one fault domain, and that leave it together: the last resort of a drain.
+//!
+//! Promises: each goes to the emptiest host of the other domain that takes it. Does not: search further; a domain
+//! that would hold them in another order only is passed over.
+
+use super::party::{Licence, Target, manner_of};
+use crate::fleet::{Fleet, Traveller};
+use berth_model::mobility::{Manner, Move};
+use berth_model::{ContainerId, Host};
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+/// Domains that are tried in one search.
+const DOMAINS_MAX: usize = 32;
+
+/// One for each domain that takes them all; none where no rule keeps more with it than its companions.
+pub(super) fn targets(fleet: &Fleet, id: ContainerId) -> Vec<Target> {
+    let ids = fleet.convoy(id);
+    let members: Vec<Traveller> = ids.iter().filter_map(|id| fleet.traveller(*id)).collect();
+    let Some(first) = members.first().filter(|_| ids != fleet.companions(id)) else {
+        return Vec::new();
+    };
+    let mut domains: BTreeMap<_, Vec<&Host>> = BTreeMap::new();
+    for host in fleet.hosts_of(first.cluster) {
+        domains.entry(&host.facts.supply.domain).or_default().push(host);
+    }
+    let lifted = fleet.lifted(&members);
+    let found = domains.into_values().take(DOMAINS_MAX).filter_map(|hosts| {
+        let moves = seat(lifted.clone(), &members, hosts)?;
+        Some(Target::of_convoy(moves.first()?.to, moves))
+    });
+    let mut found: Vec<Target> = found.collect();
+    found.sort_by_key(Target::class);
+    found
+}
+
+fn seat(mut lifted: Fleet, members: &[Traveller], mut hosts: Vec<&Host>) -> Option<Vec<Move>> {
+    let mut moves = Vec::new();
+    for one in members {
+        let manner = manner_of(&lifted, &one.vm, Licence::Drain).ok()?;
+        hosts.sort_by_key(|host| Reverse(lifted.free_on_host(host).memory));
+        let found = hosts.iter().filter(|host| host.id != one.from).find_map(|host| {
+            let manner =
+                if lifted.are_alike(one.from, host).is_ok() { manner } else { Manner::Cold };
+            let is_taken = lifted.foresee_room(one, (host.id, manner), moves.len());
+            is_taken.then_some(Move { container: one.vm.id, to: host.id, manner })
+        });
+        moves.push(found?);
+    }
+    Some(moves)
+}

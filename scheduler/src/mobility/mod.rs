@@ -1,0 +1,156 @@
+//! What moves where, and when: the leader's planner of migrations.
+//!
+//! ```text
+//!  fleet, usage, time ─► Mover::plan ─► 1 hosts that are drained ───────────────┐
+//!                                       2 required rules that are broken        ├─► Migrate, each
+//!                                       3 back to a preferred or a former host  │
+//!                                       4 balancing or packing ─────────────────┘
+//! ```
+//!
+//! Promises: a fleet that has not changed takes every proposal, in their order. Each choice is made on the fleet as it
+//! will be when all that is under way has arrived. Only the first goes on in a cluster that is disarmed or braked.
+//! None of the others undoes another's work: each keeps required rules, and the last two make nothing worse that
+//! preferred rules ask for. One call does a bounded amount of work, and next to none where nothing is to do; all
+//! that is kept between calls can be lost. Does not: read a clock, nor have disks copied but for a drain.
+
+mod advice;
+mod balancer;
+mod convoy;
+mod party;
+mod record;
+mod round;
+mod scheme;
+mod suspects;
+#[cfg(test)]
+mod tests;
+mod usage;
+
+pub use advice::{Advice, DrainStatus, Leaving, advise, drain_status, moves_for};
+pub use round::Proposal;
+pub use usage::Usage;
+
+use crate::fleet::Fleet;
+use balancer::Balancer;
+use berth_model::availability::BalancingMode;
+use berth_model::{ClusterId, ContainerId, FeatureLevel, HostId, Timestamp};
+use record::Record;
+use round::{Round, Tried, in_drain_order};
+use std::collections::{BTreeMap, BTreeSet};
+use suspects::Suspects;
+
+/// Searches for a host in one call, for each of the duties; each looks at a whole cluster.
+const SEARCHES_MAX: u32 = 32;
+/// What found no place is left alone for so long, twice as long each time.
+const REST_MIN_MS: u64 = 1_000;
+const REST_MAX_MS: u64 = 32_000;
+
+/// See the module.
+#[derive(Debug, Default)]
+pub struct Mover {
+    record: Record,
+    suspects: Suspects,
+    /// Until when, and for how long that was.
+    resting: BTreeMap<ContainerId, (Timestamp, u64)>,
+    topology: (u64, u64),
+    balancers: BTreeMap<ClusterId, Balancer>,
+}
+
+impl Mover {
+    /// What is to begin now. `now` is by the clock of the fleet's stamps; once or twice a second is enough. The next
+    /// call should see a fleet to which these were applied.
+    pub fn plan(&mut self, fleet: &Fleet, usage: &Usage, now: Timestamp) -> Vec<Proposal> {
+        if fleet.roll_call().is_some() || fleet.check_level(FeatureLevel::AVAILABILITY).is_err() {
+            return Vec::new();
+        }
+        if std::mem::replace(&mut self.topology, fleet.topology()) != fleet.topology() {
+            self.resting.clear();
+        }
+        self.resting.retain(|_, (until, _)| now.0 < until.0.saturating_add(REST_MAX_MS));
+        self.record.follow(fleet, now);
+        let record = std::mem::take(&mut self.record);
+        let mut round = Round::within_limits(fleet, &record, now, SEARCHES_MAX);
+        for (host, _) in fleet.drains().filter(|(_, drain)| drain.migrates()) {
+            self.drain(&mut round, host);
+        }
+        self.suspects.sweep(&mut round.ahead, now);
+        round.searches_left = SEARCHES_MAX;
+        for id in self.suspects.broken() {
+            self.attempt(&mut round, id, Round::repair);
+        }
+        round.searches_left = SEARCHES_MAX;
+        for id in self.suspects.misplaced() {
+            self.attempt(&mut round, id, Round::fail_back);
+        }
+        round.searches_left = SEARCHES_MAX;
+        let mut is_open = BTreeMap::new();
+        for (id, home) in fleet.homes() {
+            if *is_open.entry(home).or_insert_with(|| round.is_settled(home)) {
+                self.attempt(&mut round, id, |round, id| round.move_back(id, home));
+            }
+        }
+        round.searches_left = SEARCHES_MAX;
+        self.balance(&mut round, usage);
+        let proposals = round.proposals;
+        self.record = record;
+        proposals
+    }
+
+    /// A proposal was refused, or nobody knows what came of it.
+    pub fn refused(&mut self, proposal: &Proposal, now: Timestamp) {
+        proposal.moves.iter().for_each(|one| self.rest(one.container, now));
+    }
+
+    fn drain(&mut self, round: &mut Round<'_>, host: HostId) {
+        if !round.has_turn(host) {
+            return;
+        }
+        for id in in_drain_order(round.fleet, host) {
+            // One that waits for a limit is not overtaken by those after it.
+            if self.attempt(round, id, |round, id| round.drain(id, host)) == Tried::Waits {
+                return;
+            }
+        }
+    }
+
+    fn attempt<'a>(
+        &mut self,
+        round: &mut Round<'a>,
+        id: ContainerId,
+        duty: impl FnOnce(&mut Round<'a>, ContainerId) -> Tried,
+    ) -> Tried {
+        if self.resting.get(&id).is_some_and(|(until, _)| round.now < *until) {
+            return Tried::Needless;
+        }
+        let tried = duty(round, id);
+        match &tried {
+            Tried::Stuck(_) => self.rest(id, round.now),
+            Tried::Needless => self.suspects.acquit(&mut round.ahead, id),
+            Tried::Begun | Tried::Waits | Tried::BacksOff => {}
+        }
+        tried
+    }
+
+    fn rest(&mut self, id: ContainerId, now: Timestamp) {
+        let before = self.resting.get(&id).map_or(0, |(_, ms)| *ms);
+        let ms = (2 * before).clamp(REST_MIN_MS, REST_MAX_MS);
+        self.resting.insert(id, (later(now, ms), ms));
+    }
+
+    fn balance(&mut self, round: &mut Round<'_>, usage: &Usage) {
+        let fleet = round.fleet;
+        let is_automatic = |cluster: &ClusterId| {
+            fleet.availability_policy(*cluster).balancing.mode == BalancingMode::Automatic
+                && fleet.moves_unasked(*cluster)
+        };
+        let clusters: BTreeSet<_> =
+            fleet.clusters().map(|one| one.id).filter(is_automatic).collect();
+        self.balancers.retain(|cluster, _| clusters.contains(cluster));
+        for cluster in clusters {
+            self.balancers.entry(cluster).or_default().tick(round, cluster, usage);
+        }
+    }
+}
+
+fn later(time: Timestamp, ms: u64) -> Timestamp {
+    Timestamp(time.0.saturating_add(ms))
+}

@@ -1,0 +1,273 @@
+//! One pass of planning: the duties, each for one container VM, and the copies of the fleet that count what was
+//! decided before.
+//!
+//! Promises: a proposal is made only if it is admitted both now, with room held on both ends and within limits,
+//! and once everything has arrived. One that must wait for the first takes no worse host meanwhile.
+
+use super::party::{Licence, Party, Target, host_penalty};
+use super::record::Record;
+use super::suspects::misplacement;
+use super::{convoy, later};
+use crate::fleet::{Fleet, immovable};
+use crate::placement::keeping::{Keeping, Newcomer};
+use berth_model::mobility::{Cause, Move, Obstacle, Reason};
+use berth_model::{
+    ClusterId, CommandBody, ContainerId, Explanation, Host, HostId, HostState, Refusal, Rejection,
+    Timestamp, Victim,
+};
+use std::cmp::Reverse;
+
+/// Nothing goes unasked to a host that has been heard for less: it may be gone again in a moment.
+const SETTLED_MS: u64 = 10_000;
+/// Hosts about which the fleet is asked in one search, once they have passed the screen.
+const TRIES_MAX: usize = 32;
+
+/// Moves that begin together.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Proposal {
+    pub moves: Vec<Move>,
+    pub reason: Reason,
+}
+
+/// What came of a duty.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Tried {
+    Begun,
+    /// There is nothing to do about it.
+    Needless,
+    /// For a limit, for room that is being left, or for the next pass.
+    Waits,
+    /// Its last migration failed a short time ago, or a companion's.
+    BacksOff,
+    Stuck(Rejection),
+}
+
+pub(super) struct Round<'a> {
+    pub fleet: &'a Fleet,
+    pub record: &'a Record,
+    pub now: Timestamp,
+    /// When all that is under way or proposed has arrived.
+    pub ahead: Fleet,
+    /// With what is proposed just begun; `None` where nobody asks when a move could begin.
+    begun: Option<Fleet>,
+    pub proposals: Vec<Proposal>,
+    pub searches_left: u32,
+}
+
+impl Proposal {
+    pub fn command(&self) -> CommandBody {
+        CommandBody::Migrate { moves: self.moves.clone(), reason: self.reason.clone() }
+    }
+}
+
+impl<'a> Round<'a> {
+    /// For what is to begin now.
+    pub fn within_limits(fleet: &'a Fleet, record: &'a Record, now: Timestamp, most: u32) -> Self {
+        Round { begun: Some(fleet.clone()), ..Round::sooner_or_later(fleet, record, now, most) }
+    }
+
+    /// For what would be done, one move after the other. `most` bounds the searches.
+    pub fn sooner_or_later(
+        fleet: &'a Fleet,
+        record: &'a Record,
+        now: Timestamp,
+        most: u32,
+    ) -> Self {
+        let (ahead, proposals) = (fleet.settled(), Vec::new());
+        Round { fleet, record, now, ahead, begun: None, proposals, searches_left: most }
+    }
+
+    /// Off a host that is drained.
+    pub fn drain(&mut self, id: ContainerId, host: HostId) -> Tried {
+        if self.host_of(id) != Some(host) {
+            return Tried::Needless;
+        }
+        let name = self.fleet.host(host).map_or("", |host| host.facts.name.as_str());
+        let reason = Reason::new(Cause::Drain, format!("{name} is drained"));
+        self.search(id, reason, |_, other| other.id != host, |_, _| true)
+    }
+
+    /// To where no required rule stands against it.
+    pub fn repair(&mut self, id: ContainerId) -> Tried {
+        let one = self.ahead.traveller(id);
+        let Some(Refusal::RuleBroken { name, kind, .. }) =
+            one.and_then(|one| self.ahead.rule_against_rest(&one))
+        else {
+            return Tried::Needless;
+        };
+        let reason = Reason::new(Cause::Rule, format!("rule {name} ({kind}) is broken"));
+        self.search(id, reason, |round, host| round.is_settled(host.id), |_, _| true)
+    }
+
+    /// To a host that its rules prefer.
+    pub fn fail_back(&mut self, id: ContainerId) -> Tried {
+        let Some((matched, here)) = misplacement(&self.ahead, id) else { return Tried::Needless };
+        // A host that is better only for a companion is found by that one's search.
+        let is_preferred = |round: &Self, host: &Host| {
+            host_penalty(round.fleet, &matched, host) < here && round.is_settled(host.id)
+        };
+        let reason = Reason::new(Cause::MoveBack, "its rules prefer that host");
+        let is_better = |party: &Party, target: &Target| {
+            let now = party.penalty();
+            target.penalty.hosts < now.hosts && target.penalty.all <= now.all
+        };
+        self.search(id, reason, is_preferred, is_better)
+    }
+
+    /// To the host that it left for a maintenance.
+    pub fn move_back(&mut self, id: ContainerId, home: HostId) -> Tried {
+        let cluster = self.fleet.host(home).map(|home| home.cluster);
+        if !cluster.is_some_and(|cluster| self.fleet.availability_policy(cluster).move_back) {
+            return Tried::Needless;
+        }
+        self.send(id, home, Reason::new(Cause::MoveBack, "it left that host for a maintenance"))
+    }
+
+    /// To this host, unless a rule of either strength is against that.
+    pub fn send(&mut self, id: ContainerId, to: HostId, reason: Reason) -> Tried {
+        if self.host_of(id).is_none_or(|host| host == to) {
+            return Tried::Needless;
+        }
+        let is_no_worse = |party: &Party, target: &Target| {
+            let now = party.penalty();
+            target.penalty.hosts <= now.hosts && target.penalty.all <= now.all
+        };
+        self.search(id, reason, |round, host| host.id == to && round.is_settled(to), is_no_worse)
+    }
+
+    /// Where it will be.
+    pub fn host_of(&self, id: ContainerId) -> Option<HostId> {
+        self.ahead.container(id)?.state.charged().map(|(host, _)| host)
+    }
+
+    /// Whether things may go there that nobody asked for.
+    pub fn is_settled(&self, host: HostId) -> bool {
+        self.fleet.host(host).is_some_and(|host| match host.state {
+            HostState::Connected { since } => {
+                !host.maintenance && later(since, SETTLED_MS) <= self.now
+            }
+            HostState::Silent { .. } => false,
+        })
+    }
+
+    /// Whether this pass can still have anything leave the host.
+    pub fn has_turn(&self, host: HostId) -> bool {
+        let within = |begun: &Fleet| begun.host(host).is_some_and(|host| begun.has_turn(host));
+        self.searches_left > 0 && self.begun.as_ref().is_none_or(within)
+    }
+
+    /// Whether anything is under way in the cluster, or proposed.
+    pub fn is_busy(&self, cluster: ClusterId) -> bool {
+        self.begun.as_ref().unwrap_or(self.fleet).migrations().any(|one| one.cluster == cluster)
+    }
+
+    fn search(
+        &mut self,
+        id: ContainerId,
+        reason: Reason,
+        is_wanted: impl Fn(&Self, &Host) -> bool,
+        is_good: impl Fn(&Party, &Target) -> bool,
+    ) -> Tried {
+        let licence = if reason.cause == Cause::Drain { Licence::Drain } else { Licence::Unasked };
+        let Some(from) = self.host_of(id).and_then(|host| self.fleet.host(host)) else {
+            return Tried::Needless;
+        };
+        if self.record.backs_off(id, self.now) {
+            return Tried::BacksOff;
+        }
+        let is_barred = licence == Licence::Unasked && !self.fleet.moves_unasked(from.cluster);
+        if is_barred || !self.has_turn(from.id) {
+            return Tried::Waits;
+        }
+        self.searches_left -= 1;
+        let Some(party) = Party::of(&self.ahead, id, licence) else { return Tried::Needless };
+        if party.ids().any(|member| self.record.backs_off(member, self.now)) {
+            return Tried::BacksOff;
+        }
+        let shunned = self.record.failure(id).map(|failure| failure.to);
+        match party.targets(|host| is_wanted(self, host), shunned) {
+            Ok(mut targets) => {
+                targets.retain(|target| is_good(&party, target));
+                self.offer(&party, targets, reason)
+            }
+            Err(rejection) if licence == Licence::Drain => {
+                let targets = convoy::targets(&self.ahead, id);
+                let mut moves = targets.iter().take(1).flat_map(|target| &target.moves);
+                if moves.any(|one| self.record.backs_off(one.container, self.now)) {
+                    return Tried::BacksOff;
+                }
+                let tried = self.offer(&party, targets, reason);
+                if matches!(tried, Tried::Stuck(_)) { Tried::Stuck(rejection) } else { tried }
+            }
+            Err(rejection) => Tried::Stuck(rejection),
+        }
+    }
+
+    fn offer(&mut self, party: &Party, targets: Vec<Target>, reason: Reason) -> Tried {
+        let (mut refused, mut awaited) = (None, None);
+        for target in targets.into_iter().take(TRIES_MAX) {
+            if awaited.is_some_and(|class| class != target.class()) {
+                break;
+            }
+            let after = match self.ahead.after_moves(&target.moves) {
+                Ok(after) => after,
+                Err(rejection) => {
+                    refused = refused.or(Some(rejection));
+                    continue;
+                }
+            };
+            let mut begun = self.begun.clone();
+            if begun
+                .as_mut()
+                .is_some_and(|it| it.foresee_begun(&target.moves, reason.clone()).is_err())
+            {
+                awaited = Some(target.class());
+                continue;
+            }
+            // Asked of one host only: it takes as long as all else together.
+            if matches!(reason.cause, Cause::Balance | Cause::MoveBack)
+                && let Err(why) = self.keeps_failover(&target)
+            {
+                return Tried::Stuck(immovable(&party.first().vm, why));
+            }
+            (self.ahead, self.begun) = (after, begun);
+            self.proposals.push(Proposal { moves: target.moves, reason });
+            return Tried::Begun;
+        }
+        if awaited.is_some() {
+            return Tried::Waits;
+        }
+        let nowhere = || immovable(&party.first().vm, Obstacle::Nowhere(Explanation::default()));
+        Tried::Stuck(refused.unwrap_or_else(nowhere))
+    }
+
+    /// Whether what the cluster keeps for the loss of hosts is still there afterwards.
+    fn keeps_failover(&self, target: &Target) -> Result<(), Obstacle> {
+        let Some(host) = self.ahead.host(target.host) else { return Ok(()) };
+        let cluster = self.ahead.cluster(host.cluster);
+        if !cluster.is_some_and(|cluster| Keeping::is_asked(&cluster.policy.admission)) {
+            return Ok(());
+        }
+        let ids = target.moves.iter().map(|one| one.container);
+        let without = self.ahead.without(&ids.clone().map(Victim::ContainerVm).collect::<Vec<_>>());
+        let mut keeping = Keeping::of(&without);
+        let newcomers = ids.filter_map(|id| Newcomer::of_container(self.ahead.container(id)?));
+        for (newcomer, ticket) in newcomers.zip(0..) {
+            let refused = |refusal| Obstacle::Refused { host: host.facts.name.clone(), refusal };
+            keeping.admit(&without, host, &newcomer).map_err(refused)?;
+            keeping.take(&without, host, ticket, &newcomer);
+        }
+        Ok(())
+    }
+}
+
+/// The more important first, and of those the larger, while there is most room.
+pub(super) fn in_drain_order(fleet: &Fleet, host: HostId) -> Vec<ContainerId> {
+    let placed = fleet.placed_on(host).map(|vm| {
+        let demand = &vm.spec.demand;
+        (Reverse((demand.priority, demand.memory_class())), vm.meta.created, vm.id)
+    });
+    let mut placed: Vec<_> = placed.collect();
+    placed.sort_unstable();
+    placed.into_iter().map(|(.., id)| id).collect()
+}

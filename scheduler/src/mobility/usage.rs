@@ -1,0 +1,80 @@
+//! What container VMs were measured to use: lately, and on average.
+//!
+//! Promises: the average is that of all samples for five minutes, and forgets exponentially from then on; it follows
+//! a container VM to its next host. A clone is a copy of a pointer. Does not: outlive a leader.
+
+use super::later;
+use crate::fleet::Fleet;
+use berth_model::{Bytes, ContainerId, HostId, MilliCpus, Resources, Timestamp};
+use imbl::OrdMap;
+
+/// About how far back an average reaches.
+const HORIZON_MS: u64 = 300_000;
+/// What nobody told of for so long is not known any more.
+const FRESH_MS: u64 = 120_000;
+
+#[derive(Clone, Debug, Default)]
+pub struct Usage {
+    vms: OrdMap<ContainerId, Measured>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Measured {
+    latest: Resources,
+    /// Cpu and memory in thousandths of their units, so that small steps are not rounded away.
+    mean: [i128; 2],
+    since: Timestamp,
+    at: Timestamp,
+}
+
+impl Usage {
+    /// Takes what a host tells of those that run there; of others it knows nothing.
+    pub fn note(
+        &mut self,
+        fleet: &Fleet,
+        host: HostId,
+        samples: &[(ContainerId, Resources)],
+        now: Timestamp,
+    ) {
+        let Some(most) = fleet.host(host).map(|host| host.facts.capacity) else { return };
+        for (id, used) in samples {
+            let placed = fleet.container(*id).and_then(|vm| vm.state.charged());
+            if placed.is_none_or(|(on, _)| on != host) {
+                continue;
+            }
+            let (cpu, memory) = (used.cpu.min(most.cpu), used.memory.min(most.memory));
+            let sample = [cpu.0, memory.0].map(|amount| i128::from(amount) * 1000);
+            let latest = Resources { cpu, memory };
+            let mut next = Measured { latest, mean: sample, since: now, at: now };
+            if let Some(before) = self.vms.get(id) {
+                let step = i128::from(now.0.saturating_sub(before.at.0).min(HORIZON_MS));
+                let past = i128::from(before.at.0.saturating_sub(before.since.0).min(HORIZON_MS));
+                let mix = |part: usize| {
+                    let mean = before.mean[part];
+                    mean + (sample[part] - mean) * step / (past + step).max(1)
+                };
+                next = Measured { mean: [mix(0), mix(1)], since: before.since, ..next };
+            }
+            self.vms.insert(*id, next);
+        }
+    }
+
+    /// Looks at all there are: a few times a minute is enough.
+    pub fn forget_old(&mut self, now: Timestamp) {
+        let old = self.vms.iter().filter(|(_, one)| later(one.at, FRESH_MS) < now);
+        let old: Vec<ContainerId> = old.map(|(id, _)| *id).collect();
+        for id in old {
+            self.vms.remove(&id);
+        }
+    }
+
+    pub fn latest(&self, id: ContainerId) -> Option<Resources> {
+        self.vms.get(&id).map(|one| one.latest)
+    }
+
+    pub fn mean(&self, id: ContainerId) -> Option<Resources> {
+        let [cpu, memory] =
+            self.vms.get(&id)?.mean.map(|mean| u64::try_from(mean / 1000).unwrap_or(0));
+        Some(Resources { cpu: MilliCpus(cpu), memory: Bytes(memory) })
+    }
+}

@@ -1,0 +1,63 @@
+//! Attempts that wait outside of the queue, parked or in doubt, and what brings them back or ends them.
+
+use super::desk::{Desk, Now};
+use super::job::{Attempt, Class};
+use super::slab::Key;
+
+impl<R> Desk<R> {
+    /// Waits that are over become refusals, and jobs whose time is up are given up.
+    pub(super) fn end_waits(&mut self, now: Now) {
+        while let Some((end, key)) = self.deadlines.first().copied().filter(|(at, _)| *at <= now.ms)
+        {
+            self.deadlines.remove(&(end, key));
+            let Some(job) = self.jobs.get(key) else { continue };
+            if job.deadline <= now.ms {
+                self.give_up(key);
+                continue;
+            }
+            self.deadlines.insert((job.deadline, key));
+            for attempt in self.unpark(key) {
+                self.refuse(attempt);
+            }
+        }
+    }
+
+    /// What was refused while others were under way is decided again once these are settled.
+    pub(super) fn settle_doubts(&mut self) {
+        let oldest = self.batches.keys().next().copied().unwrap_or(u64::MAX);
+        let ready: Vec<Attempt> = self
+            .doubtful
+            .extract_if(.., |(before, _)| *before <= oldest)
+            .map(|(_, attempt)| attempt)
+            .collect();
+        for attempt in ready {
+            self.queue(Attempt { refusals: attempt.refusals + 1, ..attempt });
+        }
+    }
+
+    pub(super) fn hope(&mut self) {
+        if self.parked.is_empty() {
+            return;
+        }
+        for (_, attempt) in self.parked.hopeful(&self.hopes) {
+            self.queue(Attempt { first_of_class: true, refusals: 0, ..attempt });
+        }
+    }
+
+    /// Takes what is parked of one job out.
+    pub(super) fn unpark(&mut self, key: Key) -> Vec<Attempt> {
+        let Some(job) = self.jobs.get(key) else { return Vec::new() };
+        let arrival = job.arrival;
+        if job.is_whole() {
+            return self.parked.remove(&Class::Whole(key), &(arrival, 0)).into_iter().collect();
+        }
+        let mut found = Vec::new();
+        for (position, item) in (0..).zip(&job.wanted.items) {
+            if job.is_open(position) {
+                let class = super::decide::class_of(job, item);
+                found.extend(self.parked.remove(&class, &(arrival, position)));
+            }
+        }
+        found
+    }
+}

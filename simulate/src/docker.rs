@@ -1,0 +1,116 @@
+//! What benchmarks make at Docker endpoints, by the program `docker`.
+//!
+//! Promises: every container, volume and network whose name a [`Docker`] gave is removed by [`tidily`], also if
+//! SIGINT or SIGTERM ends the benchmark.
+
+use crate::sheet::Sheet;
+use std::process::Stdio;
+use tokio::process::Command;
+use tokio::signal::unix::{SignalKind, signal};
+
+#[derive(Debug, thiserror::Error)]
+pub enum DockerError {
+    #[error("cannot run `{0}`")]
+    Program(String, #[source] std::io::Error),
+    #[error("`{command}` failed: {said}")]
+    Failed { command: String, said: String },
+    #[error("cannot listen for signals")]
+    Signals(#[source] std::io::Error),
+    #[error("interrupted")]
+    Interrupted,
+}
+
+/// A Docker endpoint, and what is made there.
+pub struct Docker {
+    /// Without it the one that `docker` takes by itself.
+    host: Option<String>,
+    /// Of the names of all that is made.
+    prefix: String,
+}
+
+impl Docker {
+    pub fn new(host: Option<String>) -> Docker {
+        Docker { host, prefix: format!("berth-bench-{}-", std::process::id()) }
+    }
+
+    pub fn name(&self, end: &str) -> String {
+        format!("{}{end}", self.prefix)
+    }
+
+    pub async fn ask(&self, arguments: &[&str]) -> Result<String, DockerError> {
+        let mut command = Command::new("docker");
+        if let Some(host) = &self.host {
+            command.env("DOCKER_HOST", host).env_remove("DOCKER_CONTEXT");
+        }
+        told(command.args(arguments)).await
+    }
+
+    async fn clean(&self) -> Result<(), DockerError> {
+        let containers = ["ps", "-a", "--format", "{{.Names}}"];
+        let containers = self.remove(&containers, &["rm", "-f"]).await;
+        // Also if a container was gone already, as after an interrupt.
+        let volumes = self.remove(&["volume", "ls", "-q"], &["volume", "rm"]).await;
+        let networks = ["network", "ls", "--format", "{{.Name}}"];
+        let networks = self.remove(&networks, &["network", "rm"]).await;
+        containers.and(volumes).and(networks)
+    }
+
+    /// Whatever `list` names and is ours.
+    async fn remove(&self, list: &[&str], remove: &[&str]) -> Result<(), DockerError> {
+        let listed = self.ask(list).await?;
+        let ours = listed.lines().filter(|name| name.starts_with(&self.prefix));
+        let command: Vec<&str> = remove.iter().copied().chain(ours).collect();
+        if command.len() > remove.len() {
+            self.ask(&command).await?;
+        }
+        Ok(())
+    }
+}
+
+/// Does `work` until a signal comes, and removes what it made at `endpoints`.
+pub async fn tidily<'a, E: From<DockerError>>(
+    endpoints: impl Iterator<Item = &'a Docker>,
+    work: impl Future<Output = Result<Sheet, E>>,
+) -> Result<Sheet, E> {
+    let listen = |kind| signal(kind).map_err(DockerError::Signals);
+    let mut interrupt = listen(SignalKind::interrupt())?;
+    let mut terminate = listen(SignalKind::terminate())?;
+    let outcome = tokio::select! {
+        outcome = work => outcome,
+        _ = interrupt.recv() => Err(DockerError::Interrupted.into()),
+        _ = terminate.recv() => Err(DockerError::Interrupted.into()),
+    };
+    for docker in endpoints {
+        if let Err(error) = docker.clean().await {
+            tracing::warn!(%error, names = docker.prefix, "some of what was made is left behind");
+        }
+    }
+    outcome
+}
+
+/// Runs to its end, and gives the standard output.
+pub async fn told(command: &mut Command) -> Result<String, DockerError> {
+    let line = command.as_std();
+    let words = std::iter::once(line.get_program()).chain(line.get_args().take(2));
+    let name = words.map(|word| word.to_string_lossy()).collect::<Vec<_>>().join(" ");
+    let output = command.stdin(Stdio::null()).kill_on_drop(true).output().await;
+    let output = output.map_err(|error| DockerError::Program(name.clone(), error))?;
+    if !output.status.success() {
+        let said = String::from_utf8_lossy(&output.stderr).trim().to_owned();
+        return Err(DockerError::Failed { command: name, said });
+    }
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_program_that_fails_or_is_not_there_is_named() {
+        let failed = told(Command::new("sh").args(["-c", "echo no room >&2; exit 1"])).await;
+        assert!(failed.unwrap_err().to_string().ends_with("failed: no room"));
+        let missing = told(&mut Command::new("no-such-program-of-berth")).await.unwrap_err();
+        assert_eq!(missing.to_string(), "cannot run `no-such-program-of-berth`");
+    }
+}

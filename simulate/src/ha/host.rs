@@ -1,0 +1,277 @@
+//! A simulated host: machines that obey assignments, around the shipped keeper and the shipped witness.
+//!
+//! The datastore is reached over the network, so a host without one renews no lease and sees no fence: only its
+//! keeper stands between its runs and second ones. Does not: take time for a write or a message.
+
+use berth_model::availability::Promise;
+use berth_model::availability::witness::{Fence, Sighting, Standing, Watch};
+use berth_model::{Assignment, DatastoreId, Exit, Fact, HostFacts, HostId, Timestamp, Want};
+use berth_node::keeper::decide::{self, Activity, Keeper, Millis, Policy, RunId, Step, Survey};
+use berth_node::witness::judge::{Judge, Reading};
+use std::collections::BTreeMap;
+
+/// The one that all hosts share.
+pub const DATASTORE: DatastoreId = DatastoreId::from_bytes([1; 16]);
+const START_MS: Millis = 1000;
+const STOP_MS: Millis = 1000;
+const KEEPER: Policy = Policy { lease_ms: 10_000, slow_after_ms: 3000, node_silent_after_ms: 5000 };
+/// The code of a run whose machine ended without telling.
+const UNTOLD: i32 = 255;
+
+/// What lies on the datastore, by the host that it is of.
+#[derive(Debug, Default)]
+pub struct Datastore {
+    leases: BTreeMap<HostId, Reading>,
+    fences: BTreeMap<HostId, Vec<Fence>>,
+}
+
+#[derive(Debug)]
+pub struct Host {
+    pub id: HostId,
+    pub facts: HostFacts,
+    pub network: bool,
+    pub reaches_datastore: bool,
+    pub in_session: bool,
+    /// What the leader has yet to hear.
+    pub outbox: Vec<Fact>,
+    pub runs: BTreeMap<RunId, Run>,
+    pub watch: Watch,
+    /// `None` without power.
+    keeper: Option<Keeper>,
+    judges: BTreeMap<HostId, Judge>,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub struct Run {
+    stage: Stage,
+    frozen: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Stage {
+    Starting {
+        until: Millis,
+    },
+    Up,
+    /// Its process ends at once.
+    Failing,
+    Stopping {
+        until: Millis,
+    },
+    Over,
+}
+
+/// What anybody would see who looked on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Deed {
+    Started,
+    Failed,
+    Stopped,
+}
+
+/// How a service misbehaves.
+#[derive(Clone, Debug, Default)]
+pub struct Habits {
+    /// By [`Attempt`]: how many in a row fail, and how many have.
+    failures: [(u32, u32); 2],
+    ignores_stop: bool,
+    only_on: Option<String>,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub enum Attempt {
+    Start,
+    Migration,
+}
+
+pub type AllHabits = BTreeMap<berth_model::ContainerId, Habits>;
+
+impl Habits {
+    pub fn new(failures: [u32; 2], ignores_stop: bool, only_on: Option<String>) -> Habits {
+        Habits { failures: failures.map(|most| (most, 0)), ignores_stop, only_on }
+    }
+
+    pub fn fails(&mut self, attempt: Attempt, host: &str) -> bool {
+        let (most, failed) = &mut self.failures[attempt as usize];
+        let fails = *failed < *most && self.only_on.as_ref().is_none_or(|only| only == host);
+        *failed = if fails { *failed + 1 } else { 0 };
+        fails
+    }
+}
+
+impl Run {
+    pub fn executes(&self) -> bool {
+        self.stage != Stage::Over && !self.frozen
+    }
+
+    pub fn serves(&self) -> bool {
+        self.stage == Stage::Up && !self.frozen
+    }
+}
+
+impl Host {
+    /// It has no power yet.
+    pub fn new(id: HostId, facts: HostFacts) -> Host {
+        Host {
+            id,
+            facts,
+            network: false,
+            reaches_datastore: true,
+            in_session: false,
+            outbox: Vec::new(),
+            runs: BTreeMap::new(),
+            watch: Watch::default(),
+            keeper: None,
+            judges: BTreeMap::new(),
+        }
+    }
+
+    pub fn is_heard(&self) -> bool {
+        self.keeper.is_some() && self.network
+    }
+
+    /// As in the peer's own tests the network comes and goes with the power.
+    pub fn switch(&mut self, on: bool, now: Millis) {
+        self.network = on;
+        if !on {
+            self.keeper = None;
+            let all: Vec<RunId> = self.runs.keys().copied().collect();
+            all.into_iter().for_each(|id| self.end(id, UNTOLD, now));
+            self.end_session();
+        } else if self.keeper.is_none() {
+            self.keeper = Some(Keeper::new(KEEPER, 1, now));
+            self.facts.boot_id = now.to_string();
+        }
+    }
+
+    pub fn end_session(&mut self) {
+        self.in_session = false;
+        self.watch.watched.clear();
+    }
+
+    /// Migrations are `World`'s: they need both hosts.
+    pub fn obey(&mut self, assignment: &Assignment, habits: &AllHabits, now: Millis) {
+        self.runs.retain(|id, _| {
+            assignment.vms.get(&id.container).is_some_and(|order| order.epoch == id.epoch)
+        });
+        for (container, order) in &assignment.vms {
+            let id = RunId { container: *container, epoch: order.epoch };
+            let starting = Run { stage: Stage::Starting { until: now + START_MS }, frozen: false };
+            let grace_ms = match &order.want {
+                Want::Run(_) | Want::Pause(_) => {
+                    self.runs.entry(id).or_insert(starting);
+                    continue;
+                }
+                Want::Send { .. } | Want::Receive { .. } => continue,
+                Want::Stop { order, .. } => {
+                    order.grace_seconds.map_or(Millis::MAX, |s| Millis::from(s) * 1000)
+                }
+                Want::Discard => 0,
+            };
+            let ignores = habits.get(container).is_some_and(|habits| habits.ignores_stop);
+            let until = now.saturating_add(if ignores { grace_ms } else { grace_ms.min(STOP_MS) });
+            let run = self.runs.entry(id).or_insert(starting);
+            if matches!(run.stage, Stage::Starting { .. } | Stage::Up) {
+                run.stage = Stage::Stopping { until };
+            }
+        }
+    }
+
+    /// Lets machines go on that are not frozen.
+    pub fn run(&mut self, habits: &mut AllHabits, now: Millis) -> Vec<(RunId, Deed)> {
+        let mut deeds = Vec::new();
+        for (id, run) in self.runs.iter_mut().filter(|(_, run)| !run.frozen) {
+            match run.stage {
+                Stage::Starting { until } if until <= now => {
+                    let (container, epoch, started_at) = (id.container, id.epoch, Timestamp(now));
+                    self.outbox.push(Fact::VmStarted { container, epoch, started_at });
+                    let habits = habits.entry(container).or_default();
+                    if habits.fails(Attempt::Start, &self.facts.name) {
+                        run.stage = Stage::Failing;
+                    } else {
+                        run.stage = Stage::Up;
+                        deeds.push((*id, Deed::Started));
+                    }
+                }
+                Stage::Failing => deeds.push((*id, Deed::Failed)),
+                Stage::Stopping { until } if until <= now => deeds.push((*id, Deed::Stopped)),
+                Stage::Starting { .. } | Stage::Up | Stage::Stopping { .. } | Stage::Over => {}
+            }
+        }
+        for (id, deed) in deeds.iter().filter(|(_, deed)| *deed != Deed::Started) {
+            self.end(*id, i32::from(*deed == Deed::Failed), now);
+        }
+        deeds
+    }
+
+    /// One turn of its keeper.
+    pub fn keep(&mut self, datastore: &mut Datastore, now: Millis) {
+        let Some(keeper) = &mut self.keeper else { return };
+        let standing = if self.network { Standing::Connected } else { Standing::Isolated };
+        let lease_ms = Some(Millis::from(self.watch.lease_seconds) * 1000).filter(|ms| *ms > 0);
+        keeper.hear(standing, lease_ms, now);
+        for renewal in keeper.renewals(now) {
+            let Some(lease_ms) =
+                renewal.lease_ms.filter(|_| self.network && self.reaches_datastore)
+            else {
+                keeper.renewed(renewal.datastore, None, now);
+                continue;
+            };
+            let reading = Reading {
+                counter: now,
+                lease_ms,
+                standing: renewal.standing,
+                obeyed: renewal.obeyed,
+            };
+            datastore.leases.insert(self.id, reading);
+            let fences = datastore.fences.entry(self.id).or_default();
+            fences.retain(|fence| !renewal.spent.contains(&fence.number));
+            keeper.renewed(renewal.datastore, Some(fences), now);
+        }
+        let surveyed = |(id, run): (&RunId, &Run)| {
+            let activity = match (run.stage == Stage::Over, run.frozen) {
+                (true, _) => Activity::Absent,
+                (false, true) => Activity::Frozen,
+                (false, false) => Activity::Executing,
+            };
+            decide::Run { id: *id, promise: Promise::ExactlyOne, datastores: vec![0], activity }
+        };
+        let survey = Survey { began: now, runs: self.runs.iter().map(surveyed).collect() };
+        for (id, step) in keeper.decide(&survey, now).steps {
+            match (step, self.runs.get_mut(&id)) {
+                (Step::Kill, _) => self.end(id, UNTOLD, now),
+                (Step::Freeze | Step::Thaw, Some(run)) => run.frozen = step == Step::Freeze,
+                (Step::Freeze | Step::Thaw, None) => {}
+            }
+        }
+    }
+
+    /// One turn of its witness.
+    pub fn witness(&mut self, datastore: &mut Datastore, now: Millis) -> Vec<Sighting> {
+        let watched = &self.watch.watched;
+        self.judges.retain(|host, _| watched.iter().any(|one| one.host == *host));
+        let mut sightings = Vec::new();
+        for one in watched {
+            let fence = one.fence.as_ref().filter(|_| self.reaches_datastore);
+            let fences = datastore.fences.entry(one.host).or_default();
+            let unwritten = fence.filter(|fence| !fences.contains(fence));
+            fences.extend(unwritten.cloned());
+            let reading =
+                datastore.leases.get(&one.host).filter(|_| self.reaches_datastore).cloned();
+            let judge = self.judges.entry(one.host).or_default();
+            judge.read(now, now, fence.map(|fence| fence.number), reading);
+            sightings.extend(judge.sighting(one.host, one.datastore, now));
+        }
+        sightings
+    }
+
+    fn end(&mut self, id: RunId, code: i32, now: Millis) {
+        let Some(run) = self.runs.get_mut(&id).filter(|run| run.stage != Stage::Over) else {
+            return;
+        };
+        run.stage = Stage::Over;
+        let exit = Exit { code, oom_killed: false, error: String::new() };
+        let RunId { container, epoch } = id;
+        self.outbox.push(Fact::VmExited { container, epoch, exit, finished_at: Timestamp(now) });
+    }
+}

@@ -1,0 +1,121 @@
+//! A simulated leader: one fleet, and the shipped planner, detector and mover around it, called as often as their
+//! actors call them.
+//!
+//! Does not: replicate; a command is applied at the moment when it is proposed. Nor run on one of the hosts: the
+//! schedulers are machines of their own, and none of them fails.
+
+use crate::cell::{self, Cell, ENDPOINT};
+use berth_model::change::Answer;
+use berth_model::command::{Command, CommandBody, Planned, Principal};
+use berth_model::{
+    Change, ClusterPolicy, FeatureLevel, HostId, HostState, Rejection, RequestId, Timestamp,
+};
+use berth_node::keeper::decide::Millis;
+use berth_scheduler::detection::{Detector, QUIET_MS, Step};
+use berth_scheduler::liveness::Liveness;
+use berth_scheduler::mobility::{Mover, Usage};
+use berth_scheduler::planner::{Outcome, Planner};
+use berth_scheduler::{Fleet, Options};
+use std::sync::Arc;
+
+/// The dispatcher's.
+pub const TICK_MS: Millis = 250;
+const MOVER_MS: Millis = 500;
+
+pub struct Leader {
+    pub fleet: Arc<Fleet>,
+    pub now: Millis,
+    pub liveness: Liveness,
+    pub detector: Detector,
+    pub usage: Usage,
+    planner: Planner,
+    mover: Mover,
+}
+
+impl Leader {
+    /// Of a cell with one cluster and no hosts.
+    pub fn found(policy: ClusterPolicy) -> Result<Leader, Rejection> {
+        let mut leader = Leader::elected(Arc::default(), 0);
+        let cell = Cell { clusters: vec![(cell::CLUSTER.to_owned(), policy)], hosts: Vec::new() };
+        for body in cell.commands_at(FeatureLevel::NEWEST) {
+            leader.apply(body)?;
+        }
+        Ok(leader)
+    }
+
+    /// It knows nothing but the fleet.
+    pub fn elected(fleet: Arc<Fleet>, now: Millis) -> Leader {
+        let silent_after =
+            Millis::try_from(Options::SILENT_AFTER.as_millis()).unwrap_or(Millis::MAX);
+        let mut liveness = Liveness::new(silent_after.div_ceil(TICK_MS));
+        let connected =
+            fleet.hosts().filter(|host| matches!(host.state, HostState::Connected { .. }));
+        liveness.restart(connected.map(|host| host.id));
+        Leader {
+            fleet,
+            now,
+            liveness,
+            detector: Detector::default(),
+            usage: Usage::default(),
+            planner: Planner::default(),
+            mover: Mover::default(),
+        }
+    }
+
+    pub fn apply(&mut self, body: CommandBody) -> Answer {
+        let command = Command {
+            principal: Principal::Scheduler(1),
+            endpoint: ENDPOINT,
+            request: RequestId::from_bytes([0; 16]),
+            traceparent: None,
+            key: None,
+            deadline: None,
+            condition: None,
+            body,
+        };
+        let index = self.fleet.index() + 1;
+        Arc::make_mut(&mut self.fleet).apply(index, Timestamp(self.now), command)
+    }
+
+    /// One tick. An error is a refusal of what the fleet had no reason to refuse.
+    pub fn lead(&mut self, is_present: impl Fn(HostId) -> bool) -> Result<(), Rejection> {
+        let now = Timestamp(self.now);
+        for host in self.liveness.tick() {
+            self.apply(CommandBody::HostSilent { host })?;
+            self.liveness.forget(host);
+        }
+        if self.fleet.next_expiry().is_some_and(|due| due <= now) {
+            self.apply(CommandBody::Release { ids: Vec::new() })?;
+        }
+        let quiet = self.liveness.quiet(QUIET_MS / TICK_MS);
+        for step in self.detector.look(&self.fleet, now.0, &quiet, is_present) {
+            match step {
+                Step::Propose(command) => drop(self.apply(command)?),
+                // No host has a fence command, and this leader is never late.
+                Step::SwitchOff { .. } | Step::Stalled { .. } => {}
+            }
+        }
+        self.place()?;
+        if now.0.is_multiple_of(MOVER_MS) {
+            for proposal in self.mover.plan(&self.fleet, &self.usage, now) {
+                self.apply(proposal.command())?;
+            }
+        }
+        Ok(())
+    }
+
+    pub fn place(&mut self) -> Result<(), Rejection> {
+        let plan = self.planner.plan(&self.fleet, self.now);
+        if plan.items.is_empty() {
+            return Ok(());
+        }
+        let planned = Planned { at: plan.planned_at, by: 0 };
+        if let Change::Placed { items } =
+            self.apply(CommandBody::Place { planned, items: plan.items })?
+        {
+            self.planner.settle(plan.number, &Outcome::Applied(&items), &self.fleet, self.now);
+            items.into_iter().try_for_each(|item| item.map(drop))?;
+        }
+        Ok(())
+    }
+}

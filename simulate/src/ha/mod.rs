@@ -1,0 +1,166 @@
+//! `berth simulate ha`: scenarios of another system's tests of high availability, replayed on ours.
+//!
+//! ```text
+//!  scenario ─► operator ─► world: leader (fleet, planner, detector, mover) ◄─► hosts (keeper, witness)
+//!                 │           └─► events ─► verdict ◄─ what the peer did
+//!              translate
+//! ```
+//!
+//! Promises: all that decides is the code that ships, with its default timers; every service is exactly-one; nothing
+//! depends on a scenario's name. Simulated are time, machines (a start takes a second, a migration five), the network
+//! and one shared datastore. Does not: replicate, or let schedulers fail; `storm` does.
+
+mod host;
+mod leader;
+mod operator;
+mod scenario;
+#[cfg(test)]
+mod tests;
+mod translate;
+mod verdict;
+mod world;
+
+pub use scenario::{Event, Scenario};
+
+use berth_model::Rejection;
+use operator::Operator;
+use scenario::Layout;
+use serde::Serialize;
+use std::collections::BTreeMap;
+
+/// So long a run goes on after its last round.
+const AFTERMATH_SECONDS: u64 = 600;
+
+/// What came of one scenario.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct Report {
+    pub scenario: String,
+    pub verdict: Verdict,
+    /// Empty for one that passes.
+    pub reason: String,
+    /// Where each service runs at the end.
+    #[serde(rename = "final")]
+    pub at_the_end: BTreeMap<String, Option<String>>,
+    /// The second when each was complete, and its host.
+    pub fences: Vec<(u64, String)>,
+    pub moves: usize,
+    /// From the loss of its host until it ran again; of several times the longest.
+    pub recovery_seconds: BTreeMap<String, u64>,
+    pub events: Vec<Event>,
+    #[serde(skip)]
+    pub peer_moves: usize,
+    /// What the peer took after the same fault.
+    #[serde(skip)]
+    pub peer_recovery_seconds: BTreeMap<String, u64>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Verdict {
+    Pass,
+    Fail,
+    NotApplicable,
+}
+
+/// Why a run ends before its time.
+#[derive(Debug, thiserror::Error)]
+enum Trouble {
+    /// A command has no counterpart here.
+    #[error("{0}")]
+    Foreign(String),
+    #[error("{0}")]
+    Broken(String),
+    #[error("the fleet refused a command: {0}")]
+    Refused(#[from] Rejection),
+}
+
+/// All scenarios of a file.
+pub fn read(text: &str) -> Result<Vec<Scenario>, serde_json::Error> {
+    serde_json::from_str(text)
+}
+
+pub fn run(scenario: &Scenario) -> Report {
+    let (mut events, mut layout, mut services) = (Vec::new(), Layout::new(), Vec::new());
+    let played = Operator::new(scenario).and_then(|mut operator| {
+        let played = play(&mut operator, scenario);
+        (layout, services) = (operator.world.layout(), operator.services().cloned().collect());
+        events = operator.world.events;
+        played
+    });
+    let judged =
+        played.and_then(|()| verdict::judge(scenario, &events, &layout).map_err(Trouble::Broken));
+    let verdict = match &judged {
+        Ok(()) => Verdict::Pass,
+        Err(Trouble::Foreign(_)) => Verdict::NotApplicable,
+        Err(Trouble::Broken(_) | Trouble::Refused(_)) => Verdict::Fail,
+    };
+    let fences = events.iter().filter(|event| event.what == "fenced");
+    let mut report = Report {
+        scenario: scenario.name.clone(),
+        verdict,
+        reason: judged.err().map(|trouble| trouble.to_string()).unwrap_or_default(),
+        at_the_end: services.into_iter().map(|name| (name.clone(), layout.remove(&name))).collect(),
+        fences: fences.map(|event| (event.second, event.names.concat())).collect(),
+        moves: verdict::moves(&events),
+        recovery_seconds: BTreeMap::new(),
+        events,
+        peer_moves: scenario.peer.moves,
+        peer_recovery_seconds: BTreeMap::new(),
+    };
+    let theirs = verdict::losses(scenario, &scenario.peer.events);
+    let mut ours = verdict::losses(scenario, &report.events);
+    ours.sort_by_key(|loss| loss.seconds);
+    for loss in ours {
+        let Some(seconds) = loss.seconds else { continue };
+        report.peer_recovery_seconds.remove(&loss.service);
+        report
+            .peer_recovery_seconds
+            .extend(verdict::bar(&loss, &theirs).map(|bar| (loss.service.clone(), bar)));
+        report.recovery_seconds.insert(loss.service, seconds);
+    }
+    report
+}
+
+/// For people: a line for each scenario and for each of its recoveries, and the sums.
+pub fn text(reports: &[Report]) -> String {
+    let width = reports.iter().map(|report| report.scenario.len()).max().unwrap_or(0);
+    let (mut lines, mut compared, mut halved) = (Vec::new(), 0, 0);
+    for report in reports {
+        let Report { scenario, moves, peer_moves, reason, .. } = report;
+        lines.push(match report.verdict {
+            Verdict::Pass => format!("{scenario:<width$}  pass, moves {moves} (peer {peer_moves})"),
+            Verdict::Fail => format!("{scenario:<width$}  FAILED: {reason}"),
+            Verdict::NotApplicable => format!("{scenario:<width$}  not applicable: {reason}"),
+        });
+        for (service, seconds) in &report.recovery_seconds {
+            let theirs = report.peer_recovery_seconds.get(service);
+            compared += usize::from(theirs.is_some());
+            halved += usize::from(theirs.is_some_and(|theirs| 2 * seconds <= *theirs));
+            let theirs = theirs.map_or_else(|| "none".to_owned(), |seconds| format!("{seconds} s"));
+            lines.push(format!(
+                "{:<width$}    {service} runs again after {seconds} s (peer {theirs})",
+                ""
+            ));
+        }
+    }
+    let count = |verdict| reports.iter().filter(|report| report.verdict == verdict).count();
+    let [pass, fail, foreign] = [Verdict::Pass, Verdict::Fail, Verdict::NotApplicable].map(count);
+    lines.push(format!(
+        "{pass} pass, {fail} fail, {foreign} not applicable; {halved} of {compared} recoveries take at most half the \
+         peer's time"
+    ));
+    lines.join("\n")
+}
+
+fn play(operator: &mut Operator<'_>, scenario: &Scenario) -> Result<(), Trouble> {
+    let rounds = scenario.timetable();
+    let end = rounds.last().map_or(0, |(second, _)| *second) + AFTERMATH_SECONDS;
+    for (second, round) in rounds.into_iter().chain([(end, &[][..])]) {
+        while operator.world.leader.now < second * 1000 {
+            operator.tick()?;
+        }
+        operator.world.leader.fleet.check_invariants().map_err(Trouble::Broken)?;
+        operator.carry_out(round)?;
+    }
+    Ok(())
+}

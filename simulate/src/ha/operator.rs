@@ -1,0 +1,362 @@
+//! Who carries out a scenario's commands: at the switches of hosts, and with the commands of a cell.
+//!
+//! Promises: what the cell refuses is left undone, as what the peer refuses is. A container VM that does not run is
+//! on no host; so it is started where the scenario has it, unless rules are against that or the policy chooses at
+//! each start, and then where the planner says.
+
+use super::host::{DATASTORE, Host};
+use super::leader::Leader;
+use super::scenario::{
+    HostOrder, Layout, Order, Scenario, Service, ServiceOrder, Size, State, Switch,
+};
+use super::world::World;
+use super::{Trouble, translate};
+use crate::{cell, made_up};
+use berth_model::availability::AvailabilityPolicy;
+use berth_model::command::{CommandBody, Decision, NewContainer, NewRule, PlaceItem, Planned};
+use berth_model::container::StopOrder;
+use berth_model::mobility::{Cause, Reason};
+use berth_model::{ContainerId, HostId, Resources, RuleId, VmState};
+use berth_node::keeper::decide::Millis;
+use berth_scheduler::mobility::moves_for;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+/// From the power's going until it is back.
+const REBOOT_MS: Millis = 20_000;
+const SIGTERM: u8 = 15;
+
+pub struct Operator<'a> {
+    pub world: World,
+    scenario: &'a Scenario,
+    services: BTreeMap<String, Managed>,
+    armed: bool,
+    /// Hosts that are switched off once they are empty, and whether on again.
+    closing: BTreeMap<HostId, bool>,
+    /// Hosts that are switched on then.
+    booting: BTreeMap<HostId, Millis>,
+    /// How many events were looked at.
+    seen: usize,
+}
+
+struct Managed {
+    id: ContainerId,
+    service: Service,
+    size: Size,
+    used: Size,
+    /// It is to be started as soon as the cell can.
+    due: bool,
+    /// It runs on its node already when the peer learns of it.
+    found: bool,
+    /// A command has just named it.
+    named: bool,
+}
+
+impl<'a> Operator<'a> {
+    /// Hosts, image, policy and rules are set up.
+    pub fn new(scenario: &'a Scenario) -> Result<Operator<'a>, Trouble> {
+        let hosts = (0..).zip(&scenario.hosts).map(|(number, (name, told))| {
+            let mut host = Host::new(cell::host_id(number), translate::facts(name, told.size));
+            host.switch(told.power == Switch::On, 0);
+            host.network &= told.network == Switch::On;
+            host
+        });
+        let mut world =
+            World::new(Leader::found(translate::cluster_policy(scenario))?, hosts.collect())?;
+        world.leader.apply(CommandBody::RecordImage(Box::new(made_up::image(DATASTORE))))?;
+        for (number, spec) in (1_u128..).zip(scenario.enabled_rules().flat_map(translate::rules)) {
+            let (id, name) = (RuleId::from_bytes(number.to_be_bytes()), format!("rule-{number}"));
+            let rule = NewRule { id, name, spec, labels: BTreeMap::new() };
+            world.leader.apply(CommandBody::CreateRule(Box::new(rule)))?;
+        }
+        let (services, closing, booting) = Default::default();
+        let mut operator =
+            Operator { world, scenario, services, armed: true, closing, booting, seen: 0 };
+        for (name, service) in &scenario.services {
+            operator.add(name, service, false);
+        }
+        operator.set_policy()?;
+        Ok(operator)
+    }
+
+    pub fn services(&self) -> impl Iterator<Item = &String> {
+        self.services.keys()
+    }
+
+    pub fn carry_out(&mut self, round: &[Order]) -> Result<(), Trouble> {
+        for order in round {
+            match order {
+                Order::Delay(_) => {}
+                Order::Host(name, order) => self.command_host(name, *order)?,
+                Order::Service(name, order) => self.command_service(name, order)?,
+                Order::Arm(armed) => self.armed = *armed,
+                Order::Election => {
+                    let leader = &mut self.world.leader;
+                    *leader = Leader::elected(Arc::clone(&leader.fleet), leader.now);
+                    self.world.hosts.iter_mut().for_each(Host::end_session);
+                }
+                Order::Foreign(why) => return Err(Trouble::Foreign(why.clone())),
+            }
+        }
+        self.set_policy()
+    }
+
+    /// One tick of the world, and what had to wait for it.
+    pub fn tick(&mut self) -> Result<(), Trouble> {
+        self.switch_hosts();
+        self.world.let_hosts_work()?;
+        self.create()?;
+        self.start()?;
+        self.world.let_leader_work()?;
+        self.follow_events()
+    }
+
+    /// Whether a container VM fails over is a label, and cannot change. So services are ignored all at once, by
+    /// disarming the cluster, or else only as long as nothing befalls them.
+    fn set_policy(&mut self) -> Result<(), Trouble> {
+        let is_needed = self.services.values().any(|one| one.service.state != State::Ignored);
+        let armed = self.armed && (is_needed || self.services.is_empty());
+        let policy =
+            Box::new(AvailabilityPolicy { armed, ..translate::availability(self.scenario) });
+        let leader = &mut self.world.leader;
+        let cluster = leader.fleet.clusters().next().map(|cluster| cluster.id);
+        cluster
+            .map(|cluster| leader.apply(CommandBody::SetAvailability { cluster, policy }))
+            .transpose()?;
+        Ok(())
+    }
+
+    fn follow_events(&mut self) -> Result<(), Trouble> {
+        let seen = std::mem::replace(&mut self.seen, self.world.events.len());
+        for event in &self.world.events[seen..] {
+            let Some((name, one)) = self.services.iter_mut().find(|(name, _)| event.is_of(name))
+            else {
+                continue;
+            };
+            if let Some(host) = event.started_on() {
+                one.service.node.clone_from(host);
+            }
+            let is_unasked =
+                event.what == "recover" || event.is_move() && !std::mem::take(&mut one.named);
+            if is_unasked && one.service.state == State::Ignored {
+                return Err(Trouble::Foreign(format!(
+                    "{name} is ignored or deleted while it runs; berth.ha=off can only be said when a container is made"
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    fn command_host(&mut self, name: &str, order: HostOrder) -> Result<(), Trouble> {
+        let World { hosts, leader, .. } = &mut self.world;
+        let found =
+            hosts.iter_mut().find(|host| host.facts.name == name).ok_or_else(|| unknown(name))?;
+        let host = found.id;
+        match order {
+            HostOrder::Power(on) => found.switch(on, leader.now),
+            HostOrder::Network(on) => found.network = on,
+            HostOrder::Datastore(on) => found.reaches_datastore = on,
+            HostOrder::RestartNode => found.end_session(),
+            HostOrder::Maintenance(true) => drop(leader.apply(CommandBody::DrainHost { host })?),
+            HostOrder::Maintenance(false) => {
+                leader.apply(CommandBody::SetMaintenance { host, maintenance: false })?;
+            }
+            HostOrder::ShutDown { reboot } => {
+                // A silent one cannot be told.
+                if leader.apply(CommandBody::ShutDownHost { host, reboot, policy: None }).is_ok() {
+                    self.closing.insert(host, reboot);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn switch_hosts(&mut self) {
+        let World { hosts, leader, .. } = &mut self.world;
+        for host in hosts {
+            let is_empty = |_: &&bool| leader.fleet.placed_on(host.id).next().is_none();
+            if let Some(&reboot) = self.closing.get(&host.id).filter(is_empty) {
+                self.closing.remove(&host.id);
+                self.booting.extend(reboot.then_some((host.id, leader.now + REBOOT_MS)));
+                host.switch(false, leader.now);
+            } else if self.booting.get(&host.id) == Some(&leader.now) {
+                host.switch(true, leader.now);
+            }
+        }
+    }
+
+    fn add(&mut self, name: &str, service: &Service, found: bool) {
+        let mut id = [0; 32];
+        id[..8].copy_from_slice(&(self.services.len() as u64 + 1).to_be_bytes());
+        let told = |sizes: &BTreeMap<String, Size>| sizes.get(name).copied().unwrap_or_default();
+        let (size, used) = (told(&self.scenario.static_usage), told(&self.scenario.measured_usage));
+        let (id, service) = (ContainerId::from_bytes(id), service.clone());
+        let new = Managed {
+            id,
+            service: Service::default(),
+            size,
+            used,
+            due: false,
+            found,
+            named: false,
+        };
+        let one = self.services.entry(name.to_owned()).or_insert(new);
+        (one.due, one.service) = (service.state == State::Started, service);
+    }
+
+    fn command_service(&mut self, name: &str, order: &ServiceOrder) -> Result<(), Trouble> {
+        if let ServiceOrder::Add { service, runs } = order {
+            self.add(name, service, *runs);
+        }
+        let one = self.services.get_mut(name).ok_or_else(|| unknown(name))?;
+        let (id, leader) = (one.id, &mut self.world.leader);
+        let is_made = leader.fleet.container(id).is_some();
+        match order {
+            ServiceOrder::Add { .. } => {}
+            ServiceOrder::Become(state @ (State::Started | State::Ignored)) => {
+                (one.service.state, one.due) = (*state, *state == State::Started);
+            }
+            ServiceOrder::Become(State::Stopped) => one.stop(leader, None)?,
+            ServiceOrder::Stop { grace_seconds } => {
+                one.stop(
+                    leader,
+                    Some(StopOrder { signal: SIGTERM, grace_seconds: Some(*grace_seconds) }),
+                )?;
+            }
+            ServiceOrder::Move { to, cold } => {
+                let host = leader
+                    .fleet
+                    .hosts()
+                    .find(|host| host.facts.name == *to)
+                    .ok_or_else(|| unknown(to))?;
+                if let Ok(moves) = moves_for(&leader.fleet, id, Some(host.id), *cold) {
+                    leader.apply(CommandBody::Migrate {
+                        moves,
+                        reason: Reason::new(Cause::Operator, ""),
+                    })?;
+                    one.named = true;
+                } else if one.service.state == State::Stopped {
+                    one.service.node.clone_from(to);
+                }
+            }
+            ServiceOrder::Resize(_) if is_made => {
+                let why = format!(
+                    "`service {name} set-static-stats` resizes a machine that is made; ours keep their memory"
+                );
+                return Err(Trouble::Foreign(why));
+            }
+            ServiceOrder::Resize(size) => one.size = size.or(one.size),
+            ServiceOrder::Use(used) => {
+                one.used = used.or(one.used);
+                self.world.used.insert(id, translate::resources(one.used, Resources::default()));
+            }
+        }
+        Ok(())
+    }
+
+    fn create(&mut self) -> Result<(), Trouble> {
+        let World { leader, habits, used, .. } = &mut self.world;
+        if leader.fleet.containers().count() == self.services.len() {
+            return Ok(());
+        }
+        for (name, one) in &self.services {
+            if leader.fleet.container(one.id).is_none() {
+                let (id, spec) = (one.id, translate::spec(name, &one.service, one.size));
+                let new = NewContainer {
+                    id,
+                    name: name.clone(),
+                    spec,
+                    labels: BTreeMap::new(),
+                    reservation: None,
+                };
+                leader.apply(CommandBody::CreateContainer(Box::new(new)))?;
+                habits.insert(id, translate::habits(name));
+                used.insert(id, translate::resources(one.used, Resources::default()));
+            }
+        }
+        Ok(leader.place()?)
+    }
+
+    fn start(&mut self) -> Result<(), Trouble> {
+        let leader = &mut self.world.leader;
+        let mut starting = Layout::new();
+        for (name, one) in self.services.iter_mut().filter(|(_, one)| one.due) {
+            match leader.fleet.container(one.id).map(|vm| &vm.state) {
+                Some(VmState::Pending { .. }) | None => continue,
+                Some(
+                    VmState::Starting { stop: Some(_), .. }
+                    | VmState::Running { stop: Some(_), .. },
+                ) => continue,
+                Some(VmState::Created | VmState::Exited { .. }) => {
+                    leader.apply(CommandBody::StartContainer { id: one.id })?;
+                    if std::mem::take(&mut one.found) || !translate::chooses_at_start(self.scenario)
+                    {
+                        starting.insert(name.clone(), one.service.node.clone());
+                    }
+                }
+                Some(
+                    VmState::Waiting { .. }
+                    | VmState::Starting { .. }
+                    | VmState::Running { .. }
+                    | VmState::Removing { .. },
+                ) => {}
+            }
+            one.due = false;
+        }
+        if starting.is_empty() { Ok(()) } else { self.start_at_home(&starting) }
+    }
+
+    /// Where the fleet refuses that, the container VM goes on waiting for the planner.
+    fn start_at_home(&mut self, starting: &Layout) -> Result<(), Trouble> {
+        let mut layout = self.world.layout();
+        layout.extend(starting.clone());
+        let misplaced = misplaced(self.scenario, &layout);
+        let fleet = &self.world.leader.fleet;
+        let item = |(name, node): (&String, &String)| {
+            let vm = fleet.container(self.services.get(name)?.id)?;
+            let host = fleet.hosts().find(|host| host.facts.name == *node)?.id;
+            let decision =
+                Decision::Host { host, epoch: fleet.incarnation().epoch_after(vm.epoch) };
+            Some(PlaceItem { container: vm.id, decision })
+        };
+        let items = starting
+            .iter()
+            .filter(|(name, _)| !misplaced.contains(name))
+            .filter_map(item)
+            .collect();
+        let planned = Planned { at: fleet.index(), by: 0 };
+        self.world.leader.apply(CommandBody::Place { planned, items })?;
+        Ok(())
+    }
+}
+
+impl Managed {
+    fn stop(&mut self, leader: &mut Leader, order: Option<StopOrder>) -> Result<(), Trouble> {
+        (self.service.state, self.due) = (State::Stopped, false);
+        if leader.fleet.container(self.id).is_some() {
+            leader.apply(CommandBody::StopContainer { id: self.id, order })?;
+        }
+        Ok(())
+    }
+}
+
+/// Those of required rules that do not hold, and all that are to be together with them.
+fn misplaced<'a>(scenario: &'a Scenario, layout: &Layout) -> BTreeSet<&'a String> {
+    let broken = scenario.enabled_rules().filter(|rule| rule.is_required() && !rule.holds(layout));
+    let mut found: BTreeSet<&String> = broken.flat_map(|rule| &rule.services).collect();
+    loop {
+        let before = found.len();
+        for rule in scenario.enabled_rules().filter(|rule| rule.keeps_together()) {
+            if rule.services.iter().any(|name| found.contains(name)) {
+                found.extend(&rule.services);
+            }
+        }
+        if found.len() == before {
+            return found;
+        }
+    }
+}
+
+fn unknown(name: &str) -> Trouble {
+    Trouble::Broken(format!("a command names {name}, which the scenario does not have"))
+}

@@ -1,0 +1,338 @@
+//! Scenarios as their file has them; `scenarios/README.md` describes it.
+//!
+//! Promises: a command that is not understood is an error of the file, and never passed over. Does not: say what
+//! any of it means for a cell; `translate` and `operator` do.
+
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use serde_json::Value;
+use std::collections::BTreeMap;
+
+const FIRST_ROUND: u64 = 20;
+const ROUND: u64 = 100;
+/// One pass of the peer's own loop, in seconds.
+pub const PASS: u64 = 20;
+const MIB: f64 = 1_048_576.0;
+
+#[derive(Clone, Debug, Deserialize)]
+pub struct Scenario {
+    pub name: String,
+    pub hosts: BTreeMap<String, Host>,
+    #[serde(default)]
+    pub services: BTreeMap<String, Service>,
+    #[serde(default)]
+    pub static_usage: BTreeMap<String, Size>,
+    #[serde(default)]
+    pub measured_usage: BTreeMap<String, Size>,
+    /// By section and name.
+    #[serde(default)]
+    pub policy: BTreeMap<String, BTreeMap<String, Value>>,
+    #[serde(default)]
+    pub rules: Vec<Rule>,
+    pub rounds: Vec<Vec<Order>>,
+    pub peer: Peer,
+}
+
+#[derive(Clone, Debug, Deserialize)]
+pub struct Host {
+    pub power: Switch,
+    pub network: Switch,
+    #[serde(flatten)]
+    pub size: Size,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Switch {
+    On,
+    Off,
+}
+
+/// Cpus and bytes, as far as they are told.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Deserialize)]
+pub struct Size {
+    #[serde(alias = "cpus", alias = "maxcpu")]
+    pub cpu: Option<f64>,
+    #[serde(alias = "mem", alias = "maxmem")]
+    pub memory: Option<f64>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+pub struct Service {
+    pub node: String,
+    #[serde(default)]
+    pub state: State,
+    #[serde(default, deserialize_with = "count")]
+    pub failback: Option<u32>,
+    #[serde(default, deserialize_with = "count")]
+    pub max_restart: Option<u32>,
+    #[serde(default, deserialize_with = "count")]
+    pub max_relocate: Option<u32>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum State {
+    #[serde(alias = "enabled")]
+    Started,
+    #[default]
+    #[serde(alias = "disabled")]
+    Stopped,
+    /// It stays as it is, and nobody looks after it.
+    Ignored,
+}
+
+#[derive(Clone, Debug, Deserialize)]
+pub struct Rule {
+    pub name: String,
+    pub services: Vec<String>,
+    #[serde(default)]
+    disable: u8,
+    #[serde(flatten)]
+    pub kind: RuleKind,
+}
+
+#[derive(Clone, Debug, Deserialize)]
+#[serde(tag = "kind", rename_all = "kebab-case")]
+pub enum RuleKind {
+    NodeAffinity {
+        /// With their priorities, the higher first.
+        nodes: BTreeMap<String, u32>,
+        #[serde(default)]
+        strict: u8,
+    },
+    ResourceAffinity {
+        affinity: Affinity,
+    },
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Affinity {
+    Positive,
+    Negative,
+}
+
+/// What the peer itself did.
+#[derive(Clone, Debug, Deserialize)]
+pub struct Peer {
+    pub events: Vec<Event>,
+    pub final_node: BTreeMap<String, String>,
+    pub final_state: BTreeMap<String, String>,
+    pub moves: usize,
+}
+
+/// `[second, what, names…]`: a host for `fenced`, else a service and the hosts concerned.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Event {
+    pub second: u64,
+    pub what: String,
+    pub names: Vec<String>,
+}
+
+/// One command of a round.
+#[derive(Clone, Debug, PartialEq, Deserialize)]
+#[serde(try_from = "String")]
+pub enum Order {
+    Delay(u64),
+    Host(String, HostOrder),
+    Service(String, ServiceOrder),
+    Arm(bool),
+    /// The peer's master on some host ends, or begins.
+    Election,
+    /// It has no counterpart, and why not.
+    Foreign(String),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum HostOrder {
+    Power(bool),
+    Network(bool),
+    Datastore(bool),
+    ShutDown { reboot: bool },
+    Maintenance(bool),
+    RestartNode,
+}
+
+#[derive(Clone, Debug, PartialEq)]
+pub enum ServiceOrder {
+    Add { service: Service, runs: bool },
+    Become(State),
+    Stop { grace_seconds: u32 },
+    Move { to: String, cold: bool },
+    Resize(Size),
+    Use(Size),
+}
+
+/// Services that run, and where.
+pub type Layout = BTreeMap<String, String>;
+
+impl Scenario {
+    /// Each round with its second, on the peer's clock: a delay begins with the pass that orders it.
+    pub fn timetable(&self) -> Vec<(u64, &[Order])> {
+        let mut second = FIRST_ROUND;
+        let mut rounds = Vec::new();
+        for round in &self.rounds {
+            rounds.push((second, round.as_slice()));
+            let delay =
+                |order: &Order| if let Order::Delay(seconds) = order { *seconds } else { 0 };
+            second += ROUND + round.iter().map(delay).max().unwrap_or(0).saturating_sub(PASS);
+        }
+        rounds
+    }
+
+    pub fn setting(&self, section: &str, name: &str) -> Option<&Value> {
+        self.policy.get(section)?.get(name)
+    }
+
+    pub fn enabled_rules(&self) -> impl Iterator<Item = &Rule> {
+        self.rules.iter().filter(|rule| rule.disable == 0)
+    }
+}
+
+impl Rule {
+    /// Among those of its services that run; priorities apart.
+    pub fn holds(&self, layout: &Layout) -> bool {
+        let hosts: Vec<&String> =
+            self.services.iter().filter_map(|name| layout.get(name)).collect();
+        let mut pairs =
+            hosts.iter().enumerate().flat_map(|(n, a)| hosts[..n].iter().map(move |b| a == b));
+        match &self.kind {
+            RuleKind::NodeAffinity { nodes, .. } => {
+                hosts.iter().all(|host| nodes.contains_key(*host))
+            }
+            RuleKind::ResourceAffinity { affinity } => {
+                pairs.all(|same| same == (*affinity == Affinity::Positive))
+            }
+        }
+    }
+
+    pub fn is_required(&self) -> bool {
+        !matches!(self.kind, RuleKind::NodeAffinity { strict: 0, .. })
+    }
+
+    pub fn keeps_together(&self) -> bool {
+        matches!(self.kind, RuleKind::ResourceAffinity { affinity: Affinity::Positive })
+    }
+}
+
+impl Size {
+    /// What it does not tell is as in `before`.
+    pub fn or(self, before: Size) -> Size {
+        Size { cpu: self.cpu.or(before.cpu), memory: self.memory.or(before.memory) }
+    }
+}
+
+impl Event {
+    pub fn is_of(&self, name: &str) -> bool {
+        self.names.first().is_some_and(|first| first == name)
+    }
+
+    pub fn is_move(&self) -> bool {
+        self.what == "migrate" || self.what == "relocate"
+    }
+
+    /// The host, if a service was started.
+    pub fn started_on(&self) -> Option<&String> {
+        self.names.get(1).filter(|_| self.what == "started")
+    }
+}
+
+impl Serialize for Event {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let words =
+            std::iter::once(&self.what).chain(&self.names).map(|word| Value::from(word.as_str()));
+        serializer.collect_seq(std::iter::once(Value::from(self.second)).chain(words))
+    }
+}
+
+impl<'de> Deserialize<'de> for Event {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Event, D::Error> {
+        let read = |parts: &[Value]| {
+            let [second, what, names @ ..] = parts else { return None };
+            let names =
+                names.iter().map(|name| name.as_str().map(str::to_owned)).collect::<Option<_>>()?;
+            Some(Event { second: second.as_u64()?, what: what.as_str()?.to_owned(), names })
+        };
+        let parts = Vec::<Value>::deserialize(deserializer)?;
+        read(&parts).ok_or_else(|| serde::de::Error::custom("an event is [second, what, names…]"))
+    }
+}
+
+impl TryFrom<String> for Order {
+    type Error = String;
+
+    fn try_from(text: String) -> Result<Order, String> {
+        order(&text).ok_or_else(|| format!("`{text}` is no command of a scenario"))
+    }
+}
+
+/// With quotes or without.
+fn count<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<u32>, D::Error> {
+    let text = Value::deserialize(deserializer)?.to_string();
+    text.trim_matches('"').parse().map(Some).map_err(serde::de::Error::custom)
+}
+
+fn order(text: &str) -> Option<Order> {
+    let words: Vec<&str> = text.split_whitespace().collect();
+    let of_host = |host: &str, order| Order::Host(host.to_owned(), order);
+    let foreign = |why: &str| Order::Foreign(format!("`{text}` {why}"));
+    Some(match words[..] {
+        ["delay", seconds] => Order::Delay(seconds.parse::<u16>().ok()?.into()),
+        ["power", host, to @ ("on" | "off")] => of_host(host, HostOrder::Power(to == "on")),
+        ["network", host, to @ ("on" | "off")] => of_host(host, HostOrder::Network(to == "on")),
+        ["cfs", host, "rw", to @ ("work" | "fail")] => {
+            of_host(host, HostOrder::Datastore(to == "work"))
+        }
+        ["cfs", _, "update", _] => {
+            foreign("is about the peer's copy of its settings on each host; nodes have none")
+        }
+        [how @ ("reboot" | "shutdown"), host] => {
+            of_host(host, HostOrder::ShutDown { reboot: how == "reboot" })
+        }
+        ["restart-lrm", host] => of_host(host, HostOrder::RestartNode),
+        ["crm", host, "enable-node-maintenance"] => of_host(host, HostOrder::Maintenance(true)),
+        ["crm", host, "disable-node-maintenance"] => of_host(host, HostOrder::Maintenance(false)),
+        ["crm", _, "stop" | "start"] => Order::Election,
+        ["crm", _, "disarm-ha", ..] => Order::Arm(false),
+        ["crm", _, "arm-ha"] => Order::Arm(true),
+        ["skip-round", ..] => {
+            foreign("skips rounds of the peer's daemons; leader and nodes have no rounds")
+        }
+        ["service", _, "lock" | "unlock", ..] => {
+            foreign("is about the peer's lock on the settings of a guest; a container VM has none")
+        }
+        ["service", name, ref rest @ ..] => Order::Service(name.to_owned(), service_order(rest)?),
+        _ => return None,
+    })
+}
+
+fn service_order(words: &[&str]) -> Option<ServiceOrder> {
+    let state = |word: &str| serde_json::from_value(Value::from(word)).ok();
+    Some(match *words {
+        ["add", node, ref rest @ ..] => {
+            let state = state(rest.first().unwrap_or(&"started"))?;
+            let service = Service { node: node.to_owned(), state, ..Service::default() };
+            ServiceOrder::Add { service, runs: rest.get(1) == Some(&"1") }
+        }
+        // Only its record goes.
+        ["delete"] => ServiceOrder::Become(State::Ignored),
+        ["stop", seconds] => ServiceOrder::Stop { grace_seconds: seconds.parse().ok()? },
+        ["migrate" | "manual-migrate", to] => ServiceOrder::Move { to: to.to_owned(), cold: false },
+        ["relocate", to] => ServiceOrder::Move { to: to.to_owned(), cold: true },
+        ["set-static-stats", ref pairs @ ..] => ServiceOrder::Resize(size(pairs)?),
+        ["set-dynamic-stats", ref pairs @ ..] => ServiceOrder::Use(size(pairs)?),
+        [word] => ServiceOrder::Become(state(word)?),
+        _ => return None,
+    })
+}
+
+/// Commands count memory in MiB.
+fn size(words: &[&str]) -> Option<Size> {
+    words.chunks(2).try_fold(Size::default(), |size, pair| match *pair {
+        ["cpu" | "maxcpu", cpus] => Some(Size { cpu: Some(cpus.parse().ok()?), ..size }),
+        ["mem" | "maxmem", mib] => {
+            Some(Size { memory: Some(mib.parse::<f64>().ok()? * MIB), ..size })
+        }
+        _ => None,
+    })
+}

@@ -1,0 +1,167 @@
+//! A scenario's hosts, services, rules and policy, as an operator would ask a cell for them.
+//!
+//! Promises: rules are taken one by one, without what follows from several together. Does not: apply anything.
+
+use super::host::{DATASTORE, Habits};
+use super::scenario::{Affinity, PASS, Rule, RuleKind, Scenario, Service, Size};
+use crate::{cell, made_up};
+use berth_model::availability::{
+    AvailabilityPolicy, BalancingGoal, BalancingMode, FENCES_LABEL, FENCES_WEAK, ShutdownPolicy,
+};
+use berth_model::host::DatastoreFacts;
+use berth_model::migration::MIGRATES_LABEL;
+use berth_model::rule::{HostSelector, Term};
+use berth_model::{
+    Bytes, ClusterPolicy, ContainerSpec, Demand, HostFacts, MilliCpus, Permille, Resources,
+    RestartPolicy, RuleSpec, Scope, Selector, Strength,
+};
+use serde_json::Value;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The label that rules select by.
+const SERVICE: &str = "service";
+const USUAL_HOST: Resources = Resources { cpu: MilliCpus(24_000), memory: Bytes::gib(128) };
+const USUAL_SERVICE: Resources = Resources { cpu: MilliCpus(1000), memory: Bytes::gib(1) };
+const PREFERRED: Strength = Strength::Preferred { weight: 100 };
+
+/// The peer refuses nothing for its size: so much overcommit that any host holds all, as far as a policy can say that.
+pub fn cluster_policy(scenario: &Scenario) -> ClusterPolicy {
+    let sizes = scenario.static_usage.values().map(|size| resources(*size, USUAL_SERVICE));
+    let all = sizes.fold(Resources::default(), |sum, size| sum + size);
+    let over = |all: u64, own: u64, most: u32| {
+        Permille(
+            u32::try_from(all.saturating_mul(1000).div_ceil(own))
+                .map_or(most, |over| over.min(most)),
+        )
+    };
+    let mut policy = ClusterPolicy::default();
+    for own in scenario.hosts.values().map(|host| resources(host.size, USUAL_HOST)) {
+        policy.cpu_overcommit = policy.cpu_overcommit.max(over(all.cpu.0, own.cpu.0, 16_000));
+        policy.memory_overcommit =
+            policy.memory_overcommit.max(over(all.memory.0, own.memory.0, 4000));
+    }
+    policy
+}
+
+/// Timers and limits are the defaults. The peer always moves back after a maintenance.
+pub fn availability(scenario: &Scenario) -> AvailabilityPolicy {
+    let mut policy = AvailabilityPolicy { move_back: true, ..AvailabilityPolicy::DEFAULT };
+    let shutdown = scenario.setting("ha", "shutdown_policy").cloned();
+    let shutdown = shutdown.and_then(|name| serde_json::from_value(name).ok());
+    policy.shutdown = shutdown.unwrap_or(ShutdownPolicy::Conditional);
+    let balancing = &mut policy.balancing;
+    balancing.mode = if is_on(scenario, "ha-auto-rebalance") {
+        BalancingMode::Automatic
+    } else {
+        BalancingMode::Off
+    };
+    if scenario.setting("crs", "ha").is_some_and(|mode| mode == "dynamic") {
+        balancing.goal = BalancingGoal::Use;
+    }
+    // In percent; the peer's default of 30 is our default.
+    if let Some(percent) =
+        scenario.setting("crs", "ha-auto-rebalance-threshold").and_then(Value::as_f64)
+    {
+        balancing.threshold =
+            1 + [60.0, 40.0, 25.0, 15.0].iter().map(|least| u8::from(percent < *least)).sum::<u8>();
+    }
+    if let Some(passes) =
+        scenario.setting("crs", "ha-auto-rebalance-hold-duration").and_then(Value::as_u64)
+    {
+        balancing.hold_seconds = u32::try_from(passes.saturating_mul(PASS)).unwrap_or(u32::MAX);
+    }
+    policy
+}
+
+/// Whether a start chooses the host anew.
+pub fn chooses_at_start(scenario: &Scenario) -> bool {
+    is_on(scenario, "ha-rebalance-on-start")
+}
+
+fn is_on(scenario: &Scenario, name: &str) -> bool {
+    scenario.setting("crs", name).is_some_and(|value| value == 1)
+}
+
+pub fn facts(name: &str, size: Size) -> HostFacts {
+    let mut facts = cell::facts(name.to_owned(), resources(size, USUAL_HOST), Bytes::ZERO);
+    let (capacity, class, labels) = (Bytes::gib(1 << 20), String::new(), BTreeMap::new());
+    let shared =
+        DatastoreFacts { name: "shared".to_owned(), capacity, free: capacity, class, labels };
+    facts.datastores.insert(DATASTORE, shared);
+    facts.labels.insert(FENCES_LABEL.to_owned(), FENCES_WEAK.to_owned());
+    facts.labels.insert(MIGRATES_LABEL.to_owned(), "simulated".to_owned());
+    facts
+}
+
+/// One restart and one relocation are what the peer allows where nothing is said.
+pub fn spec(name: &str, service: &Service, size: Size) -> ContainerSpec {
+    let Resources { cpu, memory } = resources(size, USUAL_SERVICE);
+    let demand = Demand {
+        cpu,
+        memory,
+        machine_memory: Some(memory),
+        disk: Bytes::gib(8),
+        ..Demand::default()
+    };
+    let labels = [
+        (SERVICE, name.to_owned()),
+        ("berth.ha", "exactly-one".to_owned()),
+        ("berth.ha.move", if name.starts_with("ct-") { "cold" } else { "live" }.to_owned()),
+        ("berth.ha.failback", (service.failback != Some(0)).to_string()),
+        ("berth.ha.restarts", service.max_restart.unwrap_or(1).to_string()),
+        ("berth.ha.relocations", service.max_relocate.unwrap_or(1).to_string()),
+    ];
+    let labels = labels.into_iter().map(|(label, value)| (label.to_owned(), value)).collect();
+    ContainerSpec { labels, restart: RestartPolicy::Always, ..made_up::spec(demand) }
+}
+
+/// Of `fa-abcdef`: `b` starts and `c` migrations fail before one succeeds, unless `f` names another host than the
+/// one that tries; with `d` it does not stop when it is asked to.
+pub fn habits(name: &str) -> Habits {
+    let number = name.strip_prefix("fa-").unwrap_or_default();
+    let digit =
+        |position| number.chars().nth(position).and_then(|digit| digit.to_digit(10)).unwrap_or(0);
+    let only_on = Some(digit(5)).filter(|host| *host > 0).map(|host| format!("node{host}"));
+    Habits::new([digit(1), digit(2)], digit(3) > 0, only_on)
+}
+
+/// What is missing, or zero for "no limit", is as `usual`.
+pub fn resources(size: Size, usual: Resources) -> Resources {
+    let told = |amount: Option<f64>| amount.filter(|amount| *amount > 0.0);
+    Resources {
+        cpu: told(size.cpu).map_or(usual.cpu, |cpus| MilliCpus((cpus * 1000.0).ceil() as u64)),
+        memory: told(size.memory).map_or(usual.memory, |bytes| Bytes(bytes.ceil() as u64)),
+    }
+}
+
+/// Priorities are one preferred rule for each: "on a host of at least this one". So a lower one breaks more.
+pub fn rules(rule: &Rule) -> Vec<RuleSpec> {
+    let selector = Selector {
+        terms: vec![Term::In(SERVICE.to_owned(), rule.services.iter().cloned().collect())],
+    };
+    let spec = |strength, kind| RuleSpec { selector: selector.clone(), each: None, strength, kind };
+    let (scope, unless_same) = (Scope::Host, None);
+    match &rule.kind {
+        RuleKind::ResourceAffinity { affinity: Affinity::Positive } => {
+            vec![spec(Strength::Required, berth_model::RuleKind::Together { scope })]
+        }
+        RuleKind::ResourceAffinity { affinity: Affinity::Negative } => {
+            vec![spec(Strength::Required, berth_model::RuleKind::Apart { scope, unless_same })]
+        }
+        RuleKind::NodeAffinity { nodes, .. } => {
+            let priorities: BTreeSet<u32> = nodes.values().copied().collect();
+            let at_least = |(position, least): (usize, u32)| {
+                let names = nodes.iter().filter(|(_, priority)| **priority >= least);
+                let names = names.map(|(name, _)| name.clone()).collect();
+                let within = HostSelector { names, ..HostSelector::default() };
+                let strength = if position == 0 && rule.is_required() {
+                    Strength::Required
+                } else {
+                    PREFERRED
+                };
+                spec(strength, berth_model::RuleKind::Hosts { within, not: false })
+            };
+            priorities.into_iter().enumerate().map(at_least).collect()
+        }
+    }
+}

@@ -1,0 +1,157 @@
+//! Whether a run of a scenario passes, by the rules (a) to (e) of `scenarios/README.md`.
+//!
+//! Promises: it looks only at the scenario and at what a report shows, and reads the peer's events as it reads ours.
+
+use super::scenario::{Event, HostOrder, Layout, Order, RuleKind, Scenario};
+
+/// A service that ran on a host when that was cut off or shut down, and was not moved away.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Loss {
+    pub service: String,
+    /// The second, and the host.
+    fault: (u64, String),
+    /// Until it was started again, if ever.
+    pub seconds: Option<u64>,
+}
+
+/// Names the first rule that is not met. `layout` is what runs at the end.
+pub fn judge(scenario: &Scenario, events: &[Event], layout: &Layout) -> Result<(), String> {
+    fenced_first(events).map_err(|why| format!("(a) {why}"))?;
+    let theirs = peer_layout(scenario);
+    if let Some(rule) =
+        scenario.enabled_rules().find(|rule| rule.holds(&theirs) && !rule.holds(layout))
+    {
+        return Err(format!("(b) rule {} is broken, and holds for the peer", rule.name));
+    }
+    runs_alike(scenario, layout, &theirs).map_err(|why| format!("(c) {why}"))?;
+    let (moves, most) = (moves(events), scenario.peer.moves);
+    if moves > most {
+        return Err(format!("(d) {moves} moves, and the peer has {most}"));
+    }
+    let theirs = losses(scenario, &scenario.peer.events);
+    for loss in losses(scenario, events) {
+        let Some(bar) = bar(&loss, &theirs) else { continue };
+        if loss.seconds.is_none_or(|seconds| seconds > bar) {
+            let Loss { service, fault: (second, host), .. } = loss;
+            return Err(format!(
+                "(e) {service} is not back {bar} s after {host} was lost at second {second}"
+            ));
+        }
+    }
+    Ok(())
+}
+
+pub fn moves(events: &[Event]) -> usize {
+    events.iter().filter(|event| event.is_move()).count()
+}
+
+pub fn losses(scenario: &Scenario, events: &[Event]) -> Vec<Loss> {
+    let mut losses = Vec::new();
+    for (second, host) in faults(scenario) {
+        let (before, after) =
+            events.split_at(events.partition_point(|event| event.second < second));
+        for (position, start) in before.iter().enumerate() {
+            let Some(service) = start.names.first().filter(|_| start.started_on() == Some(host))
+            else {
+                continue;
+            };
+            let mut since = after.iter().filter(|event| event.is_of(service)).peekable();
+            let was_there = !before[position + 1..].iter().any(|event| event.is_of(service));
+            if was_there && !since.peek().is_some_and(|next| next.is_move()) {
+                let again = since.find(|event| event.started_on().is_some());
+                let seconds = again.map(|event| event.second - second);
+                losses.push(Loss {
+                    service: service.clone(),
+                    fault: (second, host.clone()),
+                    seconds,
+                });
+            }
+        }
+    }
+    losses
+}
+
+/// What the peer took for the same loss. If it had the service on another host then, the longest that it took
+/// for any of that fault.
+pub fn bar(loss: &Loss, theirs: &[Loss]) -> Option<u64> {
+    let at_once = || theirs.iter().filter(|one| one.fault == loss.fault);
+    match at_once().find(|one| one.service == loss.service) {
+        Some(same) => same.seconds,
+        None => at_once().filter_map(|one| one.seconds).max().filter(|_| loss.seconds.is_some()),
+    }
+}
+
+fn faults(scenario: &Scenario) -> Vec<(u64, &String)> {
+    use HostOrder::{Datastore, Network, Power, ShutDown};
+    let mut faults = Vec::new();
+    for (second, round) in scenario.timetable() {
+        for order in round {
+            if let Order::Host(
+                host,
+                Power(false) | Network(false) | Datastore(false) | ShutDown { .. },
+            ) = order
+            {
+                faults.push((second, host));
+            }
+        }
+    }
+    faults
+}
+
+/// Between two starts on different hosts it was stopped or migrated, or the first host was fenced.
+fn fenced_first(events: &[Event]) -> Result<(), String> {
+    for (position, start) in events.iter().enumerate() {
+        let (Some(service), Some(new)) = (start.names.first(), start.started_on()) else {
+            continue;
+        };
+        let is_start = |event: &Event| event.is_of(service) && event.started_on().is_some();
+        let Some(earlier) = events[..position].iter().rposition(is_start) else { continue };
+        let Some(old) = events[earlier].started_on().filter(|old| *old != new) else { continue };
+        let ends_it = |event: &Event| match event.what.as_str() {
+            "fenced" => event.is_of(old),
+            "stopped" => event.names.iter().eq([service, old]),
+            "migrate" => event.names.iter().eq([service, old, new]),
+            _ => false,
+        };
+        if !events[earlier..position].iter().any(ends_it) {
+            return Err(format!(
+                "{service} starts on {new} at second {}, and {old} is not fenced",
+                start.second
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// Of a service whose state the peer did not change, its last event tells.
+fn peer_layout(scenario: &Scenario) -> Layout {
+    let peer = &scenario.peer;
+    let runs = |service: &str| match peer.final_state.get(service) {
+        Some(state) => state == "started",
+        None => peer
+            .events
+            .iter()
+            .rfind(|event| event.is_of(service))
+            .and_then(Event::started_on)
+            .is_some(),
+    };
+    peer.final_node.clone().into_iter().filter(|(service, _)| runs(service)).collect()
+}
+
+/// Where rules or priorities leave one host, this and (b) ask for that very host.
+fn runs_alike(scenario: &Scenario, ours: &Layout, theirs: &Layout) -> Result<(), String> {
+    for (service, their_host) in theirs {
+        let host = ours.get(service).ok_or_else(|| format!("{service} does not run"))?;
+        for rule in scenario.enabled_rules().filter(|rule| rule.services.contains(service)) {
+            if let RuleKind::NodeAffinity { nodes, .. } = &rule.kind
+                && nodes.get(host) != nodes.get(their_host)
+            {
+                return Err(format!(
+                    "{service} is on {host}, which rule {} ranks unlike {their_host}",
+                    rule.name
+                ));
+            }
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,265 @@
+//! One scenario at work: a leader, its hosts, and what passes between them, tick by tick.
+//!
+//! Promises: events tell what machines did, and what the fleet decided, in the order in which it happened. After each
+//! tick no service executes on two hosts, or the run ends with that.
+
+use super::Trouble;
+use super::host::{AllHabits, Attempt, Datastore, Deed, Host};
+use super::leader::{Leader, TICK_MS};
+use super::scenario::{Event, Layout};
+use berth_model::availability::Fate;
+use berth_model::command::CommandBody;
+use berth_model::migration::{MigrationCost, MigrationNumber};
+use berth_model::mobility::{Manner, Migration};
+use berth_model::{ContainerId, ContainerVm, Fact, HostId, Resources, Timestamp, VmState};
+use berth_node::keeper::decide::{Millis, RunId};
+use berth_scheduler::Fleet;
+use berth_scheduler::assignment::assignment_for;
+use berth_scheduler::detection::watch_for;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+const MIGRATION_MS: Millis = 5000;
+/// Between two reports of use.
+const USAGE_MS: Millis = 5000;
+
+pub struct World {
+    pub leader: Leader,
+    pub hosts: Vec<Host>,
+    pub habits: AllHabits,
+    /// What each is measured to use.
+    pub used: BTreeMap<ContainerId, Resources>,
+    pub events: Vec<Event>,
+    datastore: Datastore,
+    /// Migrations whose end the hosts have settled.
+    decided: BTreeSet<MigrationNumber>,
+    /// The fleet as events and assignments have it.
+    told: Arc<Fleet>,
+}
+
+impl World {
+    /// The fleet knows the hosts, and calls them silent until they are heard.
+    pub fn new(mut leader: Leader, hosts: Vec<Host>) -> Result<World, Trouble> {
+        for host in &hosts {
+            leader.apply(CommandBody::HostSeen {
+                host: host.id,
+                facts: Box::new(host.facts.clone()),
+            })?;
+        }
+        for host in hosts.iter().filter(|host| !host.is_heard()) {
+            leader.apply(CommandBody::HostSilent { host: host.id })?;
+        }
+        Ok(World {
+            told: Arc::clone(&leader.fleet),
+            leader,
+            hosts,
+            habits: AllHabits::new(),
+            used: BTreeMap::new(),
+            events: Vec::new(),
+            datastore: Datastore::default(),
+            decided: BTreeSet::new(),
+        })
+    }
+
+    /// Hosts go on, and those that can tell the leader of it.
+    pub fn let_hosts_work(&mut self) -> Result<(), Trouble> {
+        let now = self.leader.now;
+        self.settle_migrations();
+        for position in 0..self.hosts.len() {
+            let host = &mut self.hosts[position];
+            host.keep(&mut self.datastore, now);
+            let id = host.id;
+            for (run, deed) in host.run(&mut self.habits, now) {
+                match deed {
+                    Deed::Started => self.note("started", run.container, &[id]),
+                    Deed::Stopped => self.note("stopped", run.container, &[id]),
+                    // As for the peer, a start that fails is no event.
+                    Deed::Failed => {}
+                }
+            }
+            self.report(position)?;
+        }
+        self.check_once()
+    }
+
+    /// The leader decides, and tells the hosts that hear it.
+    pub fn let_leader_work(&mut self) -> Result<(), Trouble> {
+        let hosts = &self.hosts;
+        self.leader.lead(|id| hosts.iter().any(|host| host.id == id && host.in_session))?;
+        let (fleet, now) = (Arc::clone(&self.leader.fleet), self.leader.now);
+        let is_news = fleet.index() > self.told.index();
+        let uninformed = self.leader.detector.take_uninformed();
+        for host in self.hosts.iter_mut().filter(|host| host.in_session) {
+            if is_news {
+                host.obey(&assignment_for(&fleet, host.id), &self.habits, now);
+            }
+            if is_news || uninformed.contains(&host.id) {
+                let watched = self.leader.detector.watched_by(host.id);
+                host.watch = watch_for(&fleet, host.id, watched).unwrap_or_default();
+            }
+        }
+        if is_news {
+            let before = std::mem::replace(&mut self.told, Arc::clone(&fleet));
+            self.note_decisions(&before, &fleet);
+        }
+        self.leader.now += TICK_MS;
+        Ok(())
+    }
+
+    /// What runs, as the machines have it.
+    pub fn layout(&self) -> Layout {
+        let mut layout = Layout::new();
+        for host in &self.hosts {
+            let serving = host.runs.iter().filter(|(_, run)| run.serves());
+            layout.extend(
+                serving.map(|(id, _)| (self.name_of(id.container), host.facts.name.clone())),
+            );
+        }
+        layout
+    }
+
+    fn report(&mut self, position: usize) -> Result<(), Trouble> {
+        let World { leader, hosts, datastore, used, .. } = self;
+        let (host, now) = (&mut hosts[position], leader.now);
+        if !host.is_heard() {
+            host.end_session();
+            return Ok(());
+        }
+        if !std::mem::replace(&mut host.in_session, true) {
+            leader.apply(CommandBody::HostSeen {
+                host: host.id,
+                facts: Box::new(host.facts.clone()),
+            })?;
+        }
+        leader.liveness.heard(host.id);
+        if !host.outbox.is_empty() {
+            leader.apply(CommandBody::Observe {
+                host: host.id,
+                facts: std::mem::take(&mut host.outbox),
+            })?;
+        }
+        let sightings = host.witness(datastore, now);
+        leader.detector.sighted(host.id, &sightings, now);
+        if now.is_multiple_of(USAGE_MS) {
+            let serving = host.runs.iter().filter(|(_, run)| run.serves());
+            let samples =
+                serving.filter_map(|(id, _)| Some((id.container, *used.get(&id.container)?)));
+            leader.usage.note(&leader.fleet, host.id, &samples.collect::<Vec<_>>(), Timestamp(now));
+        }
+        Ok(())
+    }
+
+    /// A live one moves when its time is over, if both hosts are there then.
+    fn settle_migrations(&mut self) {
+        let (fleet, now) = (Arc::clone(&self.leader.fleet), self.leader.now);
+        for migration in fleet.migrations().filter(|one| one.manner == Manner::Live) {
+            let &Migration { number, container, epoch, from, to, since, .. } = migration;
+            if now < since.0 + MIGRATION_MS || !self.decided.insert(number) {
+                continue;
+            }
+            let id = RunId { container, epoch };
+            let mut ends: Vec<&mut Host> =
+                self.hosts.iter_mut().filter(|host| host.id == from || host.id == to).collect();
+            ends.sort_by_key(|host| host.id == to);
+            let [source, target] = &mut ends[..] else { continue };
+            let can = migration.cancelled.is_none() && source.is_heard() && target.is_heard();
+            let habits = self.habits.entry(container).or_default();
+            let run = source.runs.get(&id).copied().filter(|run| can && run.serves());
+            if let Some(run) = run.filter(|_| !habits.fails(Attempt::Migration, &source.facts.name))
+            {
+                source.runs.remove(&id);
+                target.runs.insert(id, run);
+                target.outbox.push(Fact::VmMoved {
+                    container,
+                    number,
+                    cost: MigrationCost::default(),
+                });
+                self.note("started", container, &[to]);
+            } else {
+                let stayed = Fact::VmStayed { container, number, reason: "it failed".to_owned() };
+                ends.iter_mut().for_each(|host| host.outbox.insert(0, stayed.clone()));
+            }
+        }
+    }
+
+    fn check_once(&self) -> Result<(), Trouble> {
+        let mut executing = BTreeMap::new();
+        for host in &self.hosts {
+            for (id, _) in host.runs.iter().filter(|(_, run)| run.executes()) {
+                if let Some(other) = executing.insert(id.container, &host.facts.name) {
+                    let (service, second) = (self.name_of(id.container), self.second());
+                    let both = format!("{other} and {}", host.facts.name);
+                    return Err(Trouble::Broken(format!(
+                        "(a) {service} runs on {both} at second {second}"
+                    )));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn note_decisions(&mut self, before: &Fleet, fleet: &Fleet) {
+        let proved = |fleet: &Fleet, number| {
+            let casualties =
+                fleet.incident(number).into_iter().flat_map(|one| one.casualties.values());
+            casualties.filter(|casualty| casualty.proof.is_some()).count()
+        };
+        for incident in
+            fleet.incidents().filter(|one| proved(fleet, one.number) > proved(before, one.number))
+        {
+            let names = vec![incident.host_name.clone()];
+            self.events.push(Event { second: self.second(), what: "fenced".to_owned(), names });
+        }
+        for one in fleet.migrations().filter(|one| before.migration(one.number).is_none()) {
+            let what = if one.manner == Manner::Live { "migrate" } else { "relocate" };
+            self.note(what, one.container, &[one.from, one.to]);
+        }
+        for vm in fleet.containers() {
+            if let Some(older) = before.container(vm.id) {
+                self.note_change(fleet, older, vm);
+            }
+        }
+        for (host, _) in fleet.drains() {
+            for id in
+                fleet.frozen_on(host).filter(|id| before.frozen_on(host).all(|other| other != *id))
+            {
+                self.note("freeze", id, &[]);
+            }
+        }
+    }
+
+    fn note_change(&mut self, fleet: &Fleet, older: &ContainerVm, vm: &ContainerVm) {
+        if let (Some(from), Some(to)) = (older.last_host, vm.last_host)
+            && from != to
+            && vm.epoch != older.epoch
+        {
+            let fate = fleet.casualty(vm.id).map(|(_, casualty)| casualty.fate);
+            if matches!(fate, Some(Fate::Restarting { .. })) {
+                self.note("recover", vm.id, &[from, to]);
+            } else if !vm.failed_on.is_empty() {
+                self.note("relocate", vm.id, &[from, to]);
+            }
+        }
+        let has_failed = matches!(&vm.state, VmState::Exited { exit, .. } if exit.code == 1);
+        if has_failed && vm.restarts.due.is_none() && vm.state != older.state {
+            self.note("error", vm.id, &[]);
+        }
+    }
+
+    fn note(&mut self, what: &str, id: ContainerId, hosts: &[HostId]) {
+        let hosts = hosts.iter().filter_map(|id| self.leader.fleet.host(*id));
+        let names =
+            std::iter::once(self.name_of(id)).chain(hosts.map(|host| host.facts.name.clone()));
+        let event = Event { second: self.second(), what: what.to_owned(), names: names.collect() };
+        self.events.push(event);
+    }
+
+    fn name_of(&self, id: ContainerId) -> String {
+        self.leader.fleet.container(id).map_or_else(|| id.to_string(), |vm| vm.name.clone())
+    }
+
+    /// Rounded up, so that nothing looks quicker than it was.
+    fn second(&self) -> u64 {
+        self.leader.now.div_ceil(1000)
+    }
+}

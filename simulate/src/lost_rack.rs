@@ -1,0 +1,114 @@
+//! Case `rack` of `berth bench failover`: how long it takes to decide about all that a lost rack ran.
+//!
+//! One cluster, 85 % full. Counted is the CPU of apply and of the planner, from the first `HostSilent` until the
+//! last container VM runs again. Does not: wait for leases, log or boot; hosts say at once that a start went well.
+
+use crate::cell::{self, Cell};
+use crate::clock;
+use crate::engine::{Commits, EngineError};
+use crate::failover::{FILL, Options};
+use crate::made_up::{MadeUp, RACK_HOSTS};
+use crate::sheet::Sheet;
+use berth_model::availability::{Finding, Proof};
+use berth_model::command::{CommandBody, Planned};
+use berth_model::{Change, Fact, HostFacts, HostId, Strategy, VmState};
+use berth_scheduler::planner::{Outcome, Planner};
+use std::collections::BTreeMap;
+
+const CASE: &str = "rack";
+
+pub fn run(sheet: &mut Sheet, Options { hosts, vms, seed }: Options) -> Result<(), EngineError> {
+    let made_up = MadeUp::new(hosts, vms, FILL, seed);
+    let Some((_, first)) = made_up.hosts().next() else { return Ok(()) };
+    let (cluster, datastores) = (first.cluster, first.datastores);
+    let join = |(_, facts)| HostFacts {
+        cluster: cluster.clone(),
+        datastores: datastores.clone(),
+        ..facts
+    };
+    let mut commits =
+        Commits::founded(Cell::of(made_up.hosts().map(join), cell::policy(Strategy::Spread)))?;
+    let mut planner = Planner::default();
+    for image in made_up.images().take(1) {
+        commits.apply(CommandBody::RecordImage(Box::new(image)))?;
+    }
+    for number in 0..vms {
+        commits.apply(CommandBody::CreateContainer(Box::new(made_up.container(number))))?;
+    }
+    settle(&mut commits, &mut planner)?;
+    for number in 0..vms {
+        commits.apply(CommandBody::StartContainer { id: made_up.container_id(number) })?;
+    }
+    settle(&mut commits, &mut planner)?;
+
+    // Of a small cell no more than the others have room for.
+    let lost: Vec<HostId> = (0..RACK_HOSTS.min(hosts / 20)).map(cell::host_id).collect();
+    let runs: usize = lost.iter().map(|host| commits.fleet().placed_on(*host).count()).sum();
+    let began = clock::process_cpu();
+    for host in &lost {
+        commits.apply(CommandBody::HostSilent { host: *host })?;
+    }
+    let silences: Vec<u64> = commits.fleet().silences().map(|incident| incident.number).collect();
+    for incident in silences {
+        commits.apply(CommandBody::JudgeHost {
+            incident,
+            finding: Finding::Dead,
+            evidence: Vec::new(),
+        })?;
+        commits.apply(CommandBody::FenceHost { incident })?;
+        let fence = commits.fleet().incident(incident).and_then(|incident| incident.fence);
+        if let Some((fence, datastore)) = fence.zip(datastores.keys().next()) {
+            commits.apply(CommandBody::ConfirmFence {
+                incident,
+                fence,
+                proof: Proof::LeaseEnded(*datastore),
+            })?;
+        }
+    }
+    let plans = settle(&mut commits, &mut planner)?;
+    let took = clock::process_cpu().saturating_sub(began);
+    sheet.figure(CASE, "hosts_lost", lost.len() as f64, "count");
+    sheet.figure(CASE, "vms_lost", runs as f64, "count");
+    sheet.figure(CASE, "plans", f64::from(plans), "count");
+    sheet.figure(CASE, "decision_ms", clock::milliseconds(took), "ms");
+    let fleet = commits.fleet();
+    let left =
+        lost.iter().flat_map(|host| fleet.placed_on(*host)).count() + fleet.recovering_count();
+    let found = if left == 0 {
+        Ok(format!("{runs} of {runs}"))
+    } else {
+        Err(format!("{left} of {runs} do not"))
+    };
+    sheet.check(CASE, "all_run_again", found);
+    Ok(())
+}
+
+/// Plans, and has hosts start what they get, until nothing more is decided. Says how many plans that took.
+fn settle(commits: &mut Commits, planner: &mut Planner) -> Result<u32, EngineError> {
+    let mut plans = 0;
+    loop {
+        let plan = planner.plan(&commits.snapshot(), 0);
+        if plan.items.is_empty() {
+            return Ok(plans);
+        }
+        plans += 1;
+        let planned = Planned { at: plan.planned_at, by: 0 };
+        let change = commits.apply(CommandBody::Place { planned, items: plan.items })?;
+        let Change::Placed { items } = change else {
+            return Err(EngineError::OddAnswer(Box::new(change)));
+        };
+        let fleet = commits.snapshot();
+        planner.settle(plan.number, &Outcome::Applied(&items), &fleet, 0);
+        let mut reports: BTreeMap<HostId, Vec<Fact>> = BTreeMap::new();
+        for vm in items.iter().flatten().filter_map(|id| fleet.container(*id)) {
+            if let VmState::Starting { host, .. } = vm.state {
+                let started =
+                    Fact::VmStarted { container: vm.id, epoch: vm.epoch, started_at: fleet.time() };
+                reports.entry(host).or_default().push(started);
+            }
+        }
+        for (host, facts) in reports {
+            commits.apply(CommandBody::Observe { host, facts })?;
+        }
+    }
+}

@@ -1,0 +1,329 @@
+//! `berth bench network`: how fast containers speak with each other, with the outside and through published
+//! ports, and how long networks take to come and go.
+//!
+//! On a cell that is up, by the programs that its users have: `docker`, `qperf` and `berth`. Each pair of hosts
+//! stands for one way to carry frames. A Docker Engine does the same, if there is one, so that one run tells how
+//! far apart they are. Both endpoints need the image `qperf`, of `cargo xtask images`.
+//!
+//! Promises: every container, network and rule that it made is removed at the end, also if SIGINT or SIGTERM ends
+//! it.
+
+use crate::clock;
+use crate::docker::{Docker, DockerError, tidily, told};
+use crate::sheet::Sheet;
+use crate::spread::quantile;
+use std::path::Path;
+use std::sync::{Mutex, PoisonError};
+use tokio::process::Command;
+
+const BENCH: &str = "network";
+/// Figure and unit, test of qperf and which of its numbers, and how many of its units are one.
+const TESTS: [(&str, &str, &str, &str, f64); 4] = [
+    ("tcp_mib_per_second", "MiB/s", "tcp_bw", "bw", 1_048_576.0),
+    ("udp_mib_per_second", "MiB/s", "udp_bw", "recv_bw", 1_048_576.0),
+    ("tcp_latency_us", "us", "tcp_lat", "latency", 1_000.0),
+    ("udp_latency_us", "us", "udp_lat", "latency", 1_000.0),
+];
+/// One for each of [`TESTS`], in its unit.
+type Speeds = [f64; TESTS.len()];
+
+/// Where qperf listens, and the next number for what it measures. An engine may serve the same machine.
+pub const PORT: u16 = 19765;
+const ENGINE_PORT: u16 = 19767;
+/// Datagrams that fit into one frame of every network.
+const DATAGRAM: &str = "1300";
+
+#[derive(Clone, Debug)]
+pub struct Options {
+    /// The cell's Docker endpoint; without it the one that `docker` takes by itself.
+    pub docker: Option<String>,
+    /// A Docker Engine.
+    pub engine: Option<String>,
+    pub pairs: Vec<Pair>,
+    /// Address of a host, whose published ports are asked.
+    pub at: String,
+    /// The same of the engine's machine.
+    pub engine_at: String,
+    /// A machine beyond the hosts on which `qperf` listens at [`PORT`].
+    pub outside: Option<String>,
+    /// So many are made and removed.
+    pub networks: u32,
+    /// For each test of qperf.
+    pub seconds: u32,
+}
+
+/// Two hosts, and what the cases between them are called.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Pair {
+    pub name: String,
+    pub hosts: [String; 2],
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum NetworkError {
+    #[error(transparent)]
+    Docker(#[from] DockerError),
+    #[error("what qperf says cannot be read: {0}")]
+    Qperf(String),
+}
+
+/// Runs the benchmark. `berth` is that program, and reaches the cell as its environment says.
+pub async fn run(options: &Options, berth: &Path) -> Result<Sheet, NetworkError> {
+    let cell = Docker::new(options.docker.clone());
+    let engine = options.engine.clone().map(|host| Docker::new(Some(host)));
+    let rules = Rules { berth, made: Mutex::default() };
+    let work = measure(options, &rules, &cell, engine.as_ref());
+    let outcome = tidily(std::iter::once(&cell).chain(&engine), work).await;
+    if let Err(error) = rules.remove().await {
+        tracing::warn!(%error, "placement rules are left behind");
+    }
+    outcome
+}
+
+async fn measure(
+    options: &Options,
+    rules: &Rules<'_>,
+    cell: &Docker,
+    engine: Option<&Docker>,
+) -> Result<Sheet, NetworkError> {
+    let Options { at, engine_at, outside, seconds, networks, .. } = options;
+    let about = format!(
+        "qperf, {seconds} s a test, one after the other; UDP in datagrams of {DATAGRAM} bytes; ports \
+         at {at}; times are those of the program `docker`, its own start included"
+    );
+    let mut sheet = Sheet::new(BENCH, about);
+    let mut cases = Vec::new();
+    let engine = match engine {
+        Some(docker) => {
+            let server = Server::start(docker, ENGINE_PORT, &[], *seconds).await?;
+            let found = Found {
+                bridge: server.asked_within(&[]).await?,
+                outside: server.outside(&[], outside.as_deref()).await?,
+                published: server.asked_at(engine_at).await?,
+            };
+            server.end().await?;
+            Some(found)
+        }
+        None => None,
+    };
+    if let Some(Found { bridge, outside, published }) = &engine {
+        cases.push(("engine-bridge".to_owned(), *bridge, None));
+        cases.extend(outside.map(|speeds| ("engine-outside".to_owned(), speeds, None)));
+        cases.push(("engine-published".to_owned(), *published, None));
+    }
+    for Pair { name, hosts } in &options.pairs {
+        let [near, far] = [rules.hold(cell, &hosts[0]).await?, rules.hold(cell, &hosts[1]).await?];
+        let server = Server::start(cell, PORT, &["-l", &near], *seconds).await?;
+        let bridge = engine.as_ref().map(|engine| engine.bridge);
+        for (case, label) in [("same-host", &near), ("two-hosts", &far)] {
+            let speeds = server.asked_within(&["-l", label]).await?;
+            cases.push((format!("{name}-{case}"), speeds, bridge));
+        }
+        if let Some(speeds) = server.outside(&["-l", &near], outside.as_deref()).await? {
+            let beside = engine.as_ref().and_then(|engine| engine.outside);
+            cases.push((format!("{name}-outside"), speeds, beside));
+        }
+        let published = engine.as_ref().map(|engine| engine.published);
+        cases.push((format!("{name}-published"), server.asked_at(at).await?, published));
+        server.end().await?;
+    }
+    for (case, speeds, beside) in &cases {
+        show(&mut sheet, case, speeds, beside.as_ref());
+    }
+    let names: Vec<String> = cases.into_iter().map(|(case, ..)| case).collect();
+    let table = sheet.table(&names, &TESTS.map(|(figure, ..)| figure));
+    sheet.note(&table);
+    come_and_go(&mut sheet, cell, *networks).await?;
+    Ok(sheet)
+}
+
+/// What an engine does of each kind.
+struct Found {
+    bridge: Speeds,
+    outside: Option<Speeds>,
+    published: Speeds,
+}
+
+fn show(sheet: &mut Sheet, case: &str, speeds: &Speeds, beside: Option<&Speeds>) {
+    for (at, (figure, unit, ..)) in TESTS.into_iter().enumerate() {
+        sheet.figure(case, figure, speeds[at], unit);
+        if let Some(beside) = beside {
+            let percent = speeds[at] / beside[at] * 100.0;
+            sheet.figure(case, format!("{figure}_of_engine"), percent, "percent");
+        }
+    }
+}
+
+async fn come_and_go(sheet: &mut Sheet, cell: &Docker, count: u32) -> Result<(), DockerError> {
+    let names: Vec<String> = (1..=count).map(|number| cell.name(&number.to_string())).collect();
+    for (verb, figure) in [("create", "create_p50_ms"), ("rm", "remove_p50_ms")] {
+        let mut each = Vec::new();
+        for name in &names {
+            let began = clock::now();
+            cell.ask(&["network", verb, name]).await?;
+            each.push(clock::milliseconds(began.elapsed()));
+        }
+        if let Some(median) = quantile(&each, 500) {
+            sheet.figure("networks", figure, median, "ms");
+        }
+    }
+    Ok(())
+}
+
+/// A container in which qperf listens, on a network of its own.
+struct Server<'a> {
+    docker: &'a Docker,
+    port: u16,
+    seconds: u32,
+}
+
+impl<'a> Server<'a> {
+    async fn start(
+        docker: &'a Docker,
+        port: u16,
+        flags: &[&str],
+        seconds: u32,
+    ) -> Result<Server<'a>, DockerError> {
+        let (name, network) = (docker.name("server"), docker.name("net"));
+        docker.ask(&["network", "create", &network]).await?;
+        let listen = port.to_string();
+        let ports = [format!("{port}:{port}"), format!("{0}:{0}", port + 1)];
+        let datagrams = format!("{}/udp", ports[1]);
+        let run = ["run", "-d", "--name", &name, "--network", &network];
+        let publish = ["-p", &ports[0], "-p", &ports[1], "-p", &datagrams];
+        let serve = ["qperf", "qperf", "-lp", &listen];
+        docker.ask(&[&run[..], &publish, flags, &serve].concat()).await?;
+        Ok(Server { docker, port, seconds })
+    }
+
+    /// By a container on the same network.
+    async fn asked_within(&self, flags: &[&str]) -> Result<Speeds, NetworkError> {
+        self.client(flags, &self.docker.name("server"), self.port).await
+    }
+
+    /// By this machine, through its published ports.
+    async fn asked_at(&self, address: &str) -> Result<Speeds, NetworkError> {
+        speeds(&told(Command::new("qperf").args(self.question(address, self.port))).await?)
+    }
+
+    /// Not the server is asked, but one beyond the hosts, by a container as its.
+    async fn outside(
+        &self,
+        flags: &[&str],
+        address: Option<&str>,
+    ) -> Result<Option<Speeds>, NetworkError> {
+        match address {
+            Some(address) => self.client(flags, address, PORT).await.map(Some),
+            None => Ok(None),
+        }
+    }
+
+    async fn client(&self, flags: &[&str], whom: &str, port: u16) -> Result<Speeds, NetworkError> {
+        let (name, network) = (self.docker.name("client"), self.docker.name("net"));
+        let question = self.question(whom, port);
+        let run = ["run", "--rm", "--name", &name, "--network", &network];
+        let words: Vec<&str> = question.iter().map(String::as_str).collect();
+        let ask = [&run[..], flags, &["qperf", "qperf"], &words].concat();
+        speeds(&self.docker.ask(&ask).await?)
+    }
+
+    /// Arguments of qperf. It waits for a server that is about to listen.
+    fn question(&self, whom: &str, port: u16) -> Vec<String> {
+        let (next, seconds) = (port + 1, self.seconds);
+        let line = format!(
+            "{whom} -lp {port} -ip {next} -t {seconds} -ws 30 -uu tcp_bw tcp_lat udp_lat \
+             -m {DATAGRAM} udp_bw"
+        );
+        line.split(' ').map(str::to_owned).collect()
+    }
+
+    async fn end(self) -> Result<(), DockerError> {
+        self.docker.ask(&["rm", "-f", &self.docker.name("server")]).await?;
+        self.docker.ask(&["network", "rm", &self.docker.name("net")]).await.map(drop)
+    }
+}
+
+/// Placement rules that hold containers on one host, by a label.
+struct Rules<'a> {
+    berth: &'a Path,
+    made: Mutex<Vec<String>>,
+}
+
+impl Rules<'_> {
+    /// Gives the label for this host.
+    async fn hold(&self, cell: &Docker, host: &str) -> Result<String, DockerError> {
+        let rule = cell.name(host);
+        let label = format!("berth-bench={rule}");
+        let is_new = {
+            let mut made = self.made.lock().unwrap_or_else(PoisonError::into_inner);
+            let is_new = !made.contains(&rule);
+            made.extend(Some(rule.clone()).filter(|_| is_new));
+            is_new
+        };
+        if is_new {
+            let create = ["rule", "create", &rule, "--select", &label, "hosts", host];
+            told(Command::new(self.berth).args(create)).await?;
+        }
+        Ok(label)
+    }
+
+    async fn remove(self) -> Result<(), DockerError> {
+        for rule in self.made.into_inner().unwrap_or_else(PoisonError::into_inner) {
+            told(Command::new(self.berth).args(["rule", "delete", &rule])).await?;
+        }
+        Ok(())
+    }
+}
+
+/// Of what qperf says with `-uu`: a line for each test, and its numbers below it.
+fn speeds(said: &str) -> Result<Speeds, NetworkError> {
+    let number = |test: &str, wanted: &str| -> Option<f64> {
+        let mut lines = said.lines().skip_while(|line| line.strip_suffix(':') != Some(test));
+        lines.next()?;
+        let mut numbers = lines.take_while(|line| line.starts_with(' '));
+        let value = numbers.find_map(|line| {
+            let (name, value) = line.split_once('=')?;
+            (name.trim() == wanted).then(|| value.trim())
+        })?;
+        value.split(' ').next()?.parse().ok()
+    };
+    let mut speeds = [0.0; TESTS.len()];
+    for (speed, (_, _, test, wanted, units)) in speeds.iter_mut().zip(TESTS) {
+        let value = number(test, wanted).filter(|value| *value > 0.0);
+        *speed = value.ok_or_else(|| NetworkError::Qperf(said.trim().to_owned()))? / units;
+    }
+    Ok(speeds)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SAID: &str = "tcp_bw:\n    bw  =  1048576 bytes/sec\ntcp_lat:\n    latency  =  23081 ns\n\
+                        udp_lat:\n    latency  =  20292 ns\nudp_bw:\n    send_bw  =  4194304 bytes/sec\n\
+                        \x20   recv_bw  =  2097152 bytes/sec\n";
+
+    #[test]
+    fn each_test_has_its_figure() {
+        assert_eq!(speeds(SAID).unwrap(), [1.0, 2.0, 23.081, 20.292]);
+        let wrong = [
+            SAID.replace("recv_bw", "bw"),
+            SAID.replace("udp_lat:", "lat:"),
+            SAID.replace("2097152", "0"),
+            "server: failed to connect".to_owned(),
+        ];
+        for said in wrong {
+            assert!(matches!(speeds(&said), Err(NetworkError::Qperf(_))), "{said}");
+        }
+    }
+
+    #[test]
+    fn an_engine_beside_it_is_one_hundred_percent() {
+        let mut sheet = Sheet::new(BENCH, String::new());
+        show(&mut sheet, "alone", &[1.0; 4], None);
+        show(&mut sheet, "beside", &[3.0; 4], Some(&[2.0; 4]));
+        assert_eq!(sheet.value("alone", "tcp_latency_us_of_engine"), None);
+        assert_eq!(sheet.value("beside", "tcp_latency_us"), Some(3.0));
+        assert_eq!(sheet.value("beside", "tcp_latency_us_of_engine"), Some(150.0));
+    }
+}

@@ -1,0 +1,95 @@
+//! The other storm of each seed: outages of hosts, networks and datastores, while container VMs are fenced,
+//! restarted, migrated, drained and balanced.
+//!
+//! ```text
+//!  operator ─► leader: log ─► fleet ─► planner, detector, mover       faults ─► all of them
+//!                 ▲ facts, sightings      │ assignments, watches
+//!                 └────── link ◄──────────┘
+//!               host: node (diffs, course, judge) and keeper ◄─► store: leases, fences, decisions, locks
+//! ```
+//!
+//! What decides is the code that ships: fleet, planner, liveness, detector and mover; on hosts both diffs of an
+//! assignment, the course of a migration, the keeper and the judge of a witness. Simulated are time, in ticks of
+//! 250 ms, machines, two shared datastores, and the steps that actors take between those parts.
+//!
+//! Assumes what docs/availability.md does: clocks within 2 % of each other, and a watchdog on each host. Also that
+//! a keeper wakes from a stall of its host no later than the machines do.
+//! Does not: replicate. A leader that is lost takes its memory, its sessions and the end of its log with it; the
+//! storm of the group holds it to that. Nor has any host a datastore of its own.
+
+mod faults;
+mod host;
+mod invariants;
+mod leader;
+mod link;
+mod node;
+mod operator;
+mod passage;
+mod run;
+mod setting;
+mod store;
+#[cfg(test)]
+mod tests;
+mod witness;
+mod world;
+
+use super::{Options, Report, Trace, Verdict, said_by};
+use berth_node::keeper::decide::Millis;
+use std::collections::BTreeMap;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use world::World;
+
+/// The dispatcher's.
+const TICK_MS: Millis = 250;
+/// Much happens in a tick: it counts as so many steps.
+const STEPS_A_TICK: u64 = 12;
+
+/// A mistake in what is simulated, to see whether an invariant finds it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Flaw {
+    /// A keeper freezes nothing.
+    KeeperDoesNotHalt,
+    /// A witness says of each lease that it has ended.
+    WitnessLies,
+    /// A target lets its machine go on without a word on the datastore.
+    TargetRunsUndecided,
+    /// Neither node nor keeper ends an at-least-one that was given up.
+    StrayIsSpared,
+    /// The cell is not told of its rules.
+    RulesUntold,
+    /// Nothing moves unless an operator names it.
+    MoverSleeps,
+    /// The leader releases each brake.
+    BrakeSlips,
+}
+
+/// What came of one storm.
+pub struct Outcome {
+    pub report: Report,
+    /// How often each kind of thing happened, by the word that its lines in the trace begin with.
+    pub counts: BTreeMap<&'static str, u64>,
+    /// For what follows.
+    pub trace: Trace,
+}
+
+pub fn run(options: Options, flaw: Option<Flaw>, trace: Trace) -> Outcome {
+    let mut world = World::new(options.seed, flaw, trace);
+    let passed = catch_unwind(AssertUnwindSafe(|| world.pass(options.steps / STEPS_A_TICK)));
+    let reason = match passed {
+        Ok(passed) => passed.err(),
+        Err(panic) => Some(format!("panicked: {}", said_by(panic.as_ref()))),
+    };
+    let World { mut around, truth, faults, .. } = world;
+    if let Some(reason) = &reason {
+        around.note("broken", || reason.clone());
+    }
+    let report = Report {
+        seed: options.seed,
+        verdict: if reason.is_none() { Verdict::Pass } else { Verdict::Fail },
+        steps: around.now / TICK_MS * STEPS_A_TICK,
+        faults: faults.count,
+        state_hash: format!("{:016x}", truth.fleet.state_hash()),
+        reason,
+    };
+    Outcome { report, counts: around.counts, trace: around.trace }
+}

@@ -1,0 +1,99 @@
+//! The hosts of a cell, and what can befall each as a whole. `berth up` must be gone before, or it mends it.
+
+use std::net::IpAddr;
+use std::path::PathBuf;
+
+use rustix::io::Errno;
+use rustix::process::{Pid, Signal, kill_process};
+
+use crate::cell::{Cell, files_below};
+use crate::islands::ip;
+
+#[derive(Clone, Debug)]
+pub struct Host {
+    pub name: String,
+    pub address: IpAddr,
+    pub number: u16,
+    run: PathBuf,
+    /// The bridge's end of its pair of links.
+    link: String,
+}
+
+impl Host {
+    /// # Panics
+    /// If they have no network of their own.
+    pub fn all(cell: &Cell) -> Vec<Host> {
+        let description = cell.description();
+        assert_eq!(description["isolation"], "namespaces", "hosts are on the machine's loopback");
+        let text = |value: &serde_json::Value| value.as_str().expect("text").to_owned();
+        let hosts = description["hosts"].as_array().expect("a list of hosts").iter();
+        let hosts = hosts.map(|host| Host {
+            name: text(&host["name"]),
+            address: text(&host["address"]).parse().expect("an address"),
+            number: host["number"].to_string().parse().expect("a number"),
+            run: text(&host["run"]).into(),
+            link: format!("{}-v{}", text(&description["name"]), host["number"]),
+        });
+        hosts.collect()
+    }
+
+    /// To all that runs there: `KILL` is its death, `STOP` makes it stand still until `CONT`.
+    pub fn signal(&self, cell: &Cell, signal: Signal) {
+        // Who starts hypervisors goes first.
+        for kind in ["node", "keeper", "switch"] {
+            self.signal_process(cell, kind, signal);
+        }
+        self.hypervisors().into_iter().for_each(|pid| send(pid, signal));
+    }
+
+    /// To its `node`, `keeper` or `switch` alone.
+    pub fn signal_process(&self, cell: &Cell, kind: &str, signal: Signal) {
+        cell.pids(kind, Some(self.number)).into_iter().for_each(|pid| send(pid, signal));
+    }
+
+    /// Its network is gone; its datastores are not.
+    pub fn cut(&self) {
+        ip(&["link", "set", &self.link, "down"]);
+    }
+
+    pub fn mend(&self) {
+        ip(&["link", "set", &self.link, "up"]);
+    }
+
+    /// Nothing that it sends to this TCP port arrives, or does again.
+    pub fn block(&self, cell: &Cell, port: u16, is_blocked: bool) {
+        let (node, port) = (self.process(cell, "node"), port.to_string());
+        let namespace = node["namespace"].as_str().expect("a name");
+        let verb = if is_blocked { "add" } else { "del" };
+        ip(&["-n", namespace, "rule", verb, "ipproto", "tcp", "dport", &port, "blackhole"]);
+    }
+
+    /// What the cell's description says of its `node`, `keeper` or `switch`.
+    pub fn process(&self, cell: &Cell, kind: &str) -> serde_json::Value {
+        let description = cell.description();
+        let mut all = description["processes"].as_array().expect("a list of processes").iter();
+        all.find(|one| one["kind"] == kind && one["number"] == self.number).expect("one").clone()
+    }
+
+    /// Those of spare machines too.
+    fn hypervisors(&self) -> Vec<u32> {
+        let files = files_below(&self.run).into_iter();
+        let pids = files.filter(|file| file.ends_with("hypervisor.pid")).filter_map(|file| {
+            std::fs::read_to_string(file).ok()?.lines().nth(1)?.trim().parse().ok()
+        });
+        // A file outlives its process, whose pid may be another's by now.
+        let is_qemu = |pid: &u32| {
+            let line = std::fs::read_to_string(format!("/proc/{pid}/cmdline"));
+            line.is_ok_and(|line| line.contains("qemu-system"))
+        };
+        pids.filter(is_qemu).collect()
+    }
+}
+
+fn send(pid: u32, signal: Signal) {
+    let process = i32::try_from(pid).ok().and_then(Pid::from_raw).expect("a pid");
+    match kill_process(process, signal) {
+        Ok(()) | Err(Errno::SRCH) => {}
+        Err(error) => panic!("{signal:?} to {pid}: {error}"),
+    }
+}

@@ -1,0 +1,144 @@
+//! A machine beside the hosts of a cell that is none of them: a network namespace on their bridge. It is the
+//! outside to guests, who do not reach the hosts themselves.
+
+use std::io::{Read as _, Write as _};
+use std::net::{Ipv4Addr, TcpListener};
+use std::path::Path;
+use std::process::Command;
+
+use serde_json::Value;
+
+use crate::cell::Cell;
+use crate::docker::Docker;
+use crate::islands::{Door, ip};
+use crate::shell;
+
+/// Last part of its address. No host has it.
+const LAST: u8 = 250;
+
+/// Removed when dropped; the processes inside must be gone by then.
+pub struct Outside {
+    pub address: Ipv4Addr,
+    namespace: String,
+    /// The bridge's end of the pair of links.
+    link: String,
+}
+
+impl Outside {
+    /// Makes it in place of what a killed test has left behind. Only root may.
+    ///
+    /// # Panics
+    /// If the hosts of `cell` have no network of their own.
+    pub fn make(cell: &Cell) -> Outside {
+        let description = cell.description();
+        assert_eq!(description["isolation"], "namespaces", "hosts are on the machine's loopback");
+        let name = description["name"].as_str().expect("the cell's name");
+        let host = description["hosts"][0]["address"].as_str().expect("the address of a host");
+        let [first, second, third, _] = host.parse::<Ipv4Addr>().expect("an address").octets();
+        let outside = Outside {
+            address: Ipv4Addr::new(first, second, third, LAST),
+            namespace: format!("{name}-out"),
+            link: format!("{name}-vo"),
+        };
+        outside.remove();
+        let (namespace, link) = (outside.namespace.as_str(), outside.link.as_str());
+        ip(&["netns", "add", namespace]);
+        ip(&["link", "add", link, "type", "veth", "peer", "name", "eth0", "netns", namespace]);
+        ip(&["link", "set", link, "master", &format!("{name}-br"), "up"]);
+        let address = format!("{}/24", outside.address);
+        ip(&["-n", namespace, "addr", "add", &address, "dev", "eth0"]);
+        ip(&["-n", namespace, "link", "set", "lo", "up"]);
+        ip(&["-n", namespace, "link", "set", "eth0", "up"]);
+        outside
+    }
+
+    /// A command that runs there.
+    pub fn command(&self, program: impl AsRef<Path>) -> Command {
+        let mut command = Command::new("ip");
+        command.args(["netns", "exec", &self.namespace]).arg(program.as_ref());
+        command
+    }
+
+    /// Runs `work` there. Sockets stay where they were made.
+    pub fn within<T>(&self, work: impl FnOnce() -> T) -> T {
+        Door::to(&self.namespace).within(work)
+    }
+
+    /// `ip` there; `eth0` is the link that it shares with the hosts.
+    pub fn ip(&self, words: &[&str]) {
+        ip(&[&["-n", &self.namespace], words].concat());
+    }
+
+    /// Says `outside` to whoever asks where containers have their [`shell`], for as long as the test runs; and
+    /// to who says `who`, from which address that came.
+    pub fn answer(&self) {
+        let bind = || TcpListener::bind((Ipv4Addr::UNSPECIFIED, shell::PORT));
+        let listener = self.within(bind).expect("nobody else listens there");
+        std::thread::spawn(move || {
+            for stream in listener.incoming() {
+                // Who has left needs no answer.
+                let _ = stream.and_then(|mut stream| {
+                    let mut said = String::new();
+                    stream.read_to_string(&mut said)?;
+                    match said.trim() {
+                        "who" => writeln!(stream, "{}", stream.peer_addr()?.ip()),
+                        _ => writeln!(stream, "outside"),
+                    }
+                });
+            }
+        });
+    }
+
+    /// Answers at `address`, too, when hosts of `cell` go there.
+    pub fn pass_for(&self, cell: &Cell, address: &str) {
+        self.ip(&["addr", "add", &format!("{address}/32"), "dev", "lo"]);
+        let via = self.address.to_string();
+        for host in cell.description()["hosts"].as_array().expect("a list of hosts") {
+            let namespace = host["namespace"].as_str().expect("hosts have namespaces");
+            ip(&["-n", namespace, "route", "replace", address, "via", &via]);
+        }
+    }
+
+    fn remove(&self) {
+        // Goes with its namespace, but only once nobody holds that any more.
+        if Path::new("/sys/class/net").join(&self.link).exists() {
+            ip(&["link", "del", &self.link]);
+        }
+        if Path::new("/run/netns").join(&self.namespace).exists() {
+            ip(&["netns", "del", &self.namespace]);
+        }
+    }
+}
+
+impl Drop for Outside {
+    fn drop(&mut self) {
+        self.remove();
+    }
+}
+
+/// `address:port` of all that the processes of `cell` serve beyond loopback, and of SSH at each host: where no
+/// guest may come.
+pub fn own_doors(cell: &Cell) -> Vec<String> {
+    let description = cell.description();
+    let text = |value: &Value| value.as_str().expect("text in cell.json").to_owned();
+    let mut doors = Vec::new();
+    for process in description["processes"].as_array().expect("a list of processes") {
+        let addresses = process["addresses"].as_object().expect("addresses by what they serve");
+        doors.extend(addresses.values().map(text).filter(|at| !at.starts_with("127.")));
+    }
+    assert!(doors.len() > 8, "nodes and schedulers listen beyond loopback: {doors:?}");
+    for host in description["hosts"].as_array().expect("a list of hosts") {
+        doors.push(format!("{}:22", text(&host["address"])));
+    }
+    doors
+}
+
+/// Those of `doors` that take a connection of the container, in their order.
+pub fn doors_that_answer(docker: &Docker, container: &str, doors: &[String]) -> Vec<String> {
+    let script = "for at; do \
+                  nc -w 5 ${at%:*} ${at#*:} </dev/null >/dev/null 2>&1 && echo $at & done; wait";
+    let knock = ["exec", container, "sh", "-c", script, "sh"];
+    let all: Vec<&str> = doors.iter().map(String::as_str).collect();
+    let said = docker.ok(&[&knock[..], &all].concat());
+    doors.iter().filter(|door| said.lines().any(|line| line == *door)).cloned().collect()
+}

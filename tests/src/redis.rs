@@ -1,0 +1,119 @@
+//! Redis in a container, with what it has acknowledged on a volume; and clients that count in it, and so notice
+//! what is lost or done twice.
+
+use std::io::{self, BufRead as _, BufReader, Write as _};
+use std::net::{SocketAddr, TcpStream};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::{Duration, Instant};
+
+use crate::cell::Cell;
+use crate::wait;
+
+/// Says `tick 0`, `tick 1` and so on for as long as it is executed, says again what comes in, and nothing else.
+const SCRIPT: &str = "exec 3<&0; cat <&3 & \
+                      (n=0; while :; do echo tick $n; n=$((n+1)); sleep 0.2; done) & \
+                      exec redis-server --protected-mode no --dir /data --logfile /dev/null \
+                      --save '' --appendonly yes --appendfsync always";
+
+/// Makes it, with `port` published and an input that is open; answers its id.
+pub fn create(cell: &Cell, name: &str, port: u16) -> String {
+    let docker = cell.docker(1);
+    docker.ok(&["load", "-i", Cell::image_archive("redis").to_str().expect("a text path")]);
+    docker.ok(&["volume", "create", name]);
+    let (volume, publish) = (format!("{name}:/data"), format!("{port}:6379"));
+    let create = ["create", "-i", "--name", name, "-m", "128m", "-v", &volume, "-p", &publish];
+    docker.ok(&[&create[..], &["redis", "sh", "-c", SCRIPT]].concat())
+}
+
+/// What one client has seen.
+#[derive(Clone, Debug, Default)]
+pub struct Tally {
+    pub answers: u64,
+    /// The latest of them: as many, unless some were lost on their way.
+    pub count: u64,
+    /// Those on which an answer came.
+    pub connections: u32,
+    /// Between two answers.
+    pub longest_wait: Duration,
+    /// Answers that were no higher than the one before, each with that.
+    pub setbacks: Vec<(u64, u64)>,
+    answered: Option<Instant>,
+}
+
+/// Counts one key up until it is dropped.
+pub struct Counter(Arc<Mutex<Tally>>);
+
+impl Counter {
+    /// Goes on at the next of `doors` when a connection breaks, or is silent for `patience`.
+    pub fn start(key: &str, doors: Vec<SocketAddr>, patience: Duration) -> Counter {
+        let counter = Counter(Arc::default());
+        let (tally, request) = (counter.0.clone(), format!("INCR {key}\r\n"));
+        std::thread::spawn(move || {
+            for door in doors.iter().cycle().take_while(|_| is_wanted(&tally)) {
+                // Whatever ends a connection shows in the tally.
+                let _broken = count(door, &request, patience, &tally);
+                wait::pause();
+            }
+        });
+        counter
+    }
+
+    pub fn tally(&self) -> Tally {
+        locked(&self.0).clone()
+    }
+
+    /// Waits for some more answers.
+    ///
+    /// # Panics
+    /// If they do not come, or a count that had been told was lost.
+    pub fn await_more(&self) {
+        let before = self.tally().answers;
+        let tally = wait::until(Duration::from_secs(120), "redis answers", || {
+            let tally = self.tally();
+            if tally.answers >= before + 5 { Ok(tally) } else { Err(format!("{tally:?}")) }
+        });
+        assert!(tally.setbacks.is_empty(), "what a client was told is lost: {tally:?}");
+    }
+}
+
+fn is_wanted(tally: &Arc<Mutex<Tally>>) -> bool {
+    Arc::strong_count(tally) > 1
+}
+
+fn locked(tally: &Mutex<Tally>) -> MutexGuard<'_, Tally> {
+    tally.lock().expect("nobody panics with it")
+}
+
+fn count(
+    door: &SocketAddr,
+    request: &str,
+    patience: Duration,
+    tally: &Arc<Mutex<Tally>>,
+) -> io::Result<()> {
+    let stream = TcpStream::connect_timeout(door, Duration::from_secs(1))?;
+    stream.set_read_timeout(Some(patience))?;
+    let (mut stream, mut is_new) = (BufReader::new(stream), true);
+    while is_wanted(tally) {
+        stream.get_mut().write_all(request.as_bytes())?;
+        let mut line = String::new();
+        stream.read_line(&mut line)?;
+        let count = line.strip_prefix(':').and_then(|rest| rest.strip_suffix("\r\n")?.parse().ok());
+        let count = count.ok_or(io::ErrorKind::InvalidData)?;
+        locked(tally).note(count, std::mem::take(&mut is_new));
+        wait::pause();
+    }
+    Ok(())
+}
+
+impl Tally {
+    fn note(&mut self, count: u64, on_a_new_connection: bool) {
+        if count <= self.count {
+            self.setbacks.push((count, self.count));
+        }
+        let now = wait::now();
+        let waited = self.answered.replace(now).map(|before| now - before);
+        self.longest_wait = self.longest_wait.max(waited.unwrap_or_default());
+        self.connections += u32::from(on_a_new_connection);
+        (self.answers, self.count) = (self.answers + 1, count);
+    }
+}

@@ -1,0 +1,157 @@
+//! What can befall a shared datastore: one host loses it, or it keeps the locks of a host that is gone. And when a
+//! disk on it was written.
+
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::ops::RangeInclusive;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, UNIX_EPOCH};
+
+use berth_node::datastore::locks::lock_byte;
+use rustix::process::Signal;
+
+use crate::cell::Cell;
+use crate::hosts::Host;
+use crate::{from_environment, wait};
+
+const LIMIT: Duration = Duration::from_secs(120);
+/// Bytes that QEMU locks in a disk: that it writes it, and that nobody else may.
+const WRITER: [u16; 2] = [101, 201];
+
+/// Keeper and node of one host, started anew with mounts of their own; they end when this is dropped.
+/// Hypervisors keep the files that they have open, so nothing but the keeper stops them from writing.
+pub struct OwnMounts {
+    processes: Vec<Child>,
+    /// Of file systems that never answer.
+    servers: Vec<File>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Loss {
+    /// As a file server that is out of reach.
+    Hangs,
+    /// As a mount that is gone.
+    Fails,
+}
+
+impl OwnMounts {
+    /// `berth up` must be gone.
+    pub fn give(cell: &Cell, host: &Host) -> OwnMounts {
+        let mut own = OwnMounts { processes: Vec::new(), servers: Vec::new() };
+        for (kind, ready) in [("keeper", "lease is kept"), ("node", "registered with the leader")] {
+            let process = host.process(cell, kind);
+            let text = |key: &str| process[key].as_str().expect("text");
+            let said = || std::fs::read_to_string(text("log")).unwrap_or_default();
+            host.signal_process(cell, kind, Signal::KILL);
+            wait::until(LIMIT, "the killed process has closed its files", || {
+                let threads = std::fs::read_dir(format!("/proc/{}/task", process["pid"]));
+                let has_files = |thread: &std::fs::DirEntry| thread.path().join("fd/0").exists();
+                let left = threads.into_iter().flatten().flatten().find(has_files);
+                left.map_or(Ok(()), |thread| Err(format!("{thread:?}")))
+            });
+            let before = said().len();
+            let log = File::options().append(true).open(text("log")).expect("its log");
+            let child = Command::new("nsenter")
+                .arg(format!("--net=/run/netns/{}", text("namespace")))
+                .args(["unshare", "--mount", &from_environment("BERTH_BIN")])
+                .args([kind, "--config", text("config")])
+                .env_clear()
+                .env("PATH", format!("{}:/usr/sbin:/sbin", from_environment("PATH")))
+                .stdin(Stdio::null())
+                .stdout(Stdio::null())
+                .stderr(log)
+                .spawn();
+            own.processes.push(child.expect("`nsenter` is on PATH"));
+            wait::until(LIMIT, ready, || {
+                let news = said().split_off(before);
+                if news.contains(ready) { Ok(()) } else { Err(news) }
+            });
+        }
+        own
+    }
+
+    pub fn lose(&mut self, datastore: &Path, loss: Loss) {
+        for process in &self.processes {
+            let mut mount = inside(process, "mount");
+            match loss {
+                Loss::Hangs => {
+                    let server = File::options().read(true).write(true).open("/dev/fuse");
+                    let server = server.expect("this test needs /dev/fuse");
+                    mount.args(["-t", "fuse", "-o", "fd=0,rootmode=40000,user_id=0,group_id=0"]);
+                    mount.stdin(server.try_clone().expect("a second handle"));
+                    self.servers.push(server);
+                }
+                Loss::Fails => drop(mount.args(["-t", "tmpfs", "-o", "ro"])),
+            }
+            succeed(mount.arg("none").arg(datastore));
+        }
+    }
+
+    pub fn regain(&mut self, datastore: &Path) {
+        self.servers.clear();
+        for process in &self.processes {
+            succeed(inside(process, "umount").arg("--lazy").arg(datastore));
+        }
+    }
+}
+
+impl Drop for OwnMounts {
+    fn drop(&mut self) {
+        self.servers.clear();
+        for process in &mut self.processes {
+            // An error means that it has ended.
+            let _ = process.kill();
+            let _ = process.wait();
+        }
+    }
+}
+
+/// `mount` or `umount` among the mounts of a process; neither looks at what is mounted.
+fn inside(process: &Child, program: &str) -> Command {
+    let mut command = Command::new("nsenter");
+    command.arg(format!("--mount=/proc/{}/ns/mnt", process.id()));
+    command.args([program, "--internal-only", "--no-canonicalize"]);
+    command
+}
+
+fn succeed(command: &mut Command) {
+    let output = command.output().expect("`nsenter` is on PATH");
+    assert!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));
+}
+
+/// Takes, beside them, the locks of the hypervisor that writes `disk` and of its host's keeper: they stay after
+/// the host's death, until these files are closed.
+pub fn retain_locks(datastore: &Path, host_id: &str, disk: &Path) -> [File; 2] {
+    let keeper = datastore.join("leases").join(format!("{host_id}.lock"));
+    [(disk, &WRITER[..]), (&keeper, &[0])].map(|(path, bytes)| {
+        let file = File::open(path).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
+        bytes.iter().for_each(|byte| lock_byte(&file, *byte).expect("these locks are shared"));
+        file
+    })
+}
+
+/// Times at which a file was seen to have been written, in milliseconds since 1970, until it is dropped.
+pub struct Writes(Arc<Mutex<BTreeSet<u64>>>);
+
+impl Writes {
+    pub fn of(file: PathBuf) -> Writes {
+        let writes = Writes(Arc::default());
+        let seen = writes.0.clone();
+        std::thread::spawn(move || {
+            while Arc::strong_count(&seen) > 1 {
+                let written = std::fs::metadata(&file).and_then(|file| file.modified()).ok();
+                let since = written.and_then(|time| time.duration_since(UNIX_EPOCH).ok());
+                let ms = since.and_then(|since| u64::try_from(since.as_millis()).ok());
+                seen.lock().expect("nobody panics with it").extend(ms);
+                wait::pause();
+            }
+        });
+        writes
+    }
+
+    pub fn within(&self, times: RangeInclusive<u64>) -> Vec<u64> {
+        self.0.lock().expect("nobody panics with it").range(times).copied().collect()
+    }
+}

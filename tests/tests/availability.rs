@@ -1,0 +1,368 @@
+//! A database on a volume, behind a published port and with a client at work, while its host dies, is cut off, loses
+//! its datastore and stands still: it goes on elsewhere with all that the client was told, and is never executed
+//! twice at once.
+//!
+//! How long that takes is printed, and never asserted.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use berth_tests::cell::{Cell, files_below};
+use berth_tests::command_line::{self, host_of};
+use berth_tests::hosts::Host;
+use berth_tests::islands::ran_as_root;
+use berth_tests::redis::{self, Counter};
+use berth_tests::storage::{Loss, OwnMounts, Writes, retain_locks};
+use berth_tests::wait;
+use rustix::process::Signal;
+use serde_json::Value;
+
+const PORT_BASE: u16 = 27500;
+const PORT: u16 = PORT_BASE + 80;
+const LIMIT: Duration = Duration::from_secs(120);
+/// Longer than the leases of the default policy last.
+const LEASE_AND_MORE: Duration = Duration::from_secs(13);
+
+/// Where the nodes reach the one scheduler.
+const NODES_PORT: u16 = PORT_BASE + 31;
+
+fn is_long() -> bool {
+    std::env::var_os("BERTH_LONG").is_some()
+}
+
+fn rounds() -> usize {
+    if is_long() { 5 } else { 1 }
+}
+
+/// Names what is shown, so that a failure says how far the story went.
+fn claim(what: &str) {
+    eprintln!("-- {what}");
+}
+
+struct Story {
+    cell: Cell,
+    hosts: Vec<Host>,
+    cluster: String,
+    client: Counter,
+    /// Epochs of runs that said something after a later one had.
+    overlaps: Arc<Mutex<Vec<u64>>>,
+    /// The disk of the database's volume.
+    disk: PathBuf,
+    writes: Writes,
+}
+
+#[test]
+fn what_a_lost_host_ran_goes_on_elsewhere_and_never_twice() {
+    if ran_as_root("what_a_lost_host_ran_goes_on_elsewhere_and_never_twice") {
+        return;
+    }
+    let mut cell = Cell::up_with("ha", PORT_BASE, &["--replicas", "1", "--ports-at-hosts"]);
+    let id = redis::create(&cell, "db", PORT);
+    cell.docker(1).ok(&["start", "db"]);
+    cell.kill_up();
+    let hosts = Host::all(&cell);
+    let doors = hosts.iter().map(|host| SocketAddr::new(host.address, PORT)).collect();
+    let client = Counter::start("n", doors, Duration::from_secs(2));
+    let overlaps = watch_runs(cell.datastore("shared").join("containers").join(id));
+    let cluster = command_line::json(&cell, 1, &["get", "host", "h1"])["cluster"].clone();
+    let cluster = cluster.as_str().expect("a name").to_owned();
+    let files = files_below(&cell.datastore("shared").join("volumes"));
+    let disk = files.into_iter().find(|file| file.ends_with("volume.qcow2")).expect("a disk");
+    let writes = Writes::of(disk.clone());
+    let mut story = Story { cell, hosts, cluster, client, overlaps, disk, writes };
+    story.is_whole();
+    assert_eq!(story.ask(&["get", "container-vm", "db"])["promise"], "exactly-one");
+
+    for _ in 0..rounds() {
+        story.a_dead_host_is_replaced();
+        story.a_host_without_network_gives_way();
+        story.a_host_that_stood_still_does_not_go_on();
+    }
+    story.a_host_without_its_datastore_gives_way(Loss::Hangs);
+    if is_long() {
+        story.a_host_without_its_datastore_gives_way(Loss::Fails);
+    }
+    story.locks_that_are_kept_are_waited_for(Duration::from_secs(if is_long() { 90 } else { 0 }));
+    story.a_leader_that_nobody_reaches_moves_nothing();
+    story.the_loss_of_a_node_moves_nothing();
+    story.two_hosts_at_once_brake();
+    eprintln!("{}", command_line::ok(&story.cell, 1, &["incident", "list"]));
+}
+
+impl Story {
+    fn a_dead_host_is_replaced(&mut self) {
+        claim("what a dead host ran is started elsewhere once its lease has ended");
+        let (host, began) = (self.host(), wait::now());
+        host.signal(&self.cell, Signal::KILL);
+        let number = self.await_finding(&host, "dead");
+        let casualty = self.await_recovery("host death", &host, &number, began);
+        assert_eq!(casualty["proof"], "lease-ended", "{casualty}");
+        self.bring_back();
+    }
+
+    fn a_host_without_network_gives_way(&mut self) {
+        claim("a host that reaches nobody ends what is started elsewhere");
+        let (host, began) = (self.host(), wait::now());
+        host.cut();
+        let number = self.await_finding(&host, "isolated");
+        let casualty = self.await_recovery("network cut", &host, &number, began);
+        assert_eq!(casualty["proof"], "obeyed", "{casualty}");
+        host.mend();
+        self.is_whole();
+    }
+
+    /// Its hypervisor keeps the locks of its disks meanwhile, as a file server does for a client that is gone.
+    fn a_host_that_stood_still_does_not_go_on(&mut self) {
+        claim("a host that stood still past its lease ends what was given up");
+        let (host, began) = (self.host(), wait::now());
+        host.signal(&self.cell, Signal::STOP);
+        let number = self.await_finding(&host, "dead");
+        self.await_incident(&number, "a start is tried elsewhere", |incident| {
+            let casualty = &incident["casualties"][0];
+            let has_failed = casualty["waits"].as_str().is_some_and(|why| why.contains("failed"));
+            has_failed || casualty["fate"] == "restarted"
+        });
+        eprintln!("the host goes on after {:.2} s", began.elapsed().as_secs_f64());
+        host.signal(&self.cell, Signal::CONT);
+        self.await_recovery("standstill", &host, &number, began);
+        self.is_whole();
+    }
+
+    fn a_host_without_its_datastore_gives_way(&mut self, loss: Loss) {
+        claim("a host that keeps its session and loses the datastore ends what starts elsewhere");
+        let (host, datastore) = (self.host(), self.cell.datastore("shared"));
+        let mut mounts = OwnMounts::give(&self.cell, &host);
+        self.is_whole();
+        let began = wait::now();
+        mounts.lose(&datastore, loss);
+        let question = ["incident", "list", "--host", &host.name, "--open"];
+        let open = self.await_answer(&question, "the loss is an incident", |open| {
+            open[0]["finding"] == "datastore-lost"
+        });
+        let (fault, number) = (format!("datastore {loss:?}"), open[0]["number"].to_string());
+        let casualty = self.await_recovery(&fault.to_lowercase(), &host, &number, began);
+        assert_eq!(casualty["proof"], "lease-ended", "{casualty}");
+        assert_ne!(casualty["restarted_on"], host.name.as_str(), "{casualty}");
+        assert_eq!(self.ask(&["get", "host", &host.name])["state"], "connected");
+        self.is_whole();
+        // The old run had rested for seconds before it was given up.
+        let time = |key: &str| casualty[key].as_u64().expect("a time");
+        let (decided, fenced) = (time("decided_at_ms"), time("fenced_at_ms"));
+        assert_eq!(self.writes.within(decided - 1000..=fenced), [0; 0], "{casualty}");
+        assert!(!self.writes.within(fenced..=u64::MAX).is_empty(), "the next run is not seen");
+        if is_long() {
+            let log = host.process(&self.cell, "node")["log"].as_str().map(PathBuf::from);
+            let told = format!("epoch={} verdict=", casualty["epoch"]);
+            wait::until(LIMIT, "the node tells of the end without its datastore", || {
+                let said = std::fs::read_to_string(log.as_ref().expect("a path"));
+                said.is_ok_and(|said| said.contains(&told)).then_some(()).ok_or(told.clone())
+            });
+        }
+        mounts.regain(&datastore);
+        self.await_answer(&["get", "datastore", "shared"], "all reach it again", |shown| {
+            shown["hosts"][2].is_string()
+        });
+        drop(mounts);
+        self.bring_back();
+    }
+
+    /// They are kept until a start has failed on them, and for `at_least`.
+    fn locks_that_are_kept_are_waited_for(&mut self, at_least: Duration) {
+        claim("nothing starts while the datastore keeps a dead host's locks, and that is measured");
+        let (host, shared) = (self.host(), ["get", "datastore", "shared"]);
+        for one in &self.hosts {
+            self.await_answer(&["get", "host", &one.name], "locks are found to hold", |shown| {
+                shown["labels"]["berth.locks.shared"] == "hold"
+            });
+        }
+        let id = self.ask(&["get", "host", &host.name])["id"].clone();
+        let datastore = self.cell.datastore("shared");
+        let locks = retain_locks(&datastore, id.as_str().expect("an id"), &self.disk);
+        let began = wait::now();
+        host.signal(&self.cell, Signal::KILL);
+        let number = self.await_finding(&host, "dead");
+        let incident = self.await_incident(&number, "a start fails on the lock", |incident| {
+            let casualty = &incident["casualties"][0];
+            assert_ne!(casualty["fate"], "restarted", "{incident}");
+            let why = casualty["waits"].as_str().unwrap_or_default();
+            why.contains("locked") && began.elapsed() >= at_least
+        });
+        let silent = incident["began_at_ms"].as_u64().expect("a time");
+        assert_eq!(self.writes.within(silent..=u64::MAX), [0; 0], "{incident}");
+        eprintln!("the locks go after {:.2} s", began.elapsed().as_secs_f64());
+        drop(locks);
+        self.await_recovery("locks kept", &host, &number, began);
+        let shown = self.await_answer(&shared, "the retention is known", |shown| {
+            shown["lock_retention_seconds"].as_u64() > Some(10)
+        });
+        assert_eq!(shown["recovery_seconds"], shown["lock_retention_seconds"], "{shown}");
+        eprintln!("{}", command_line::ok(&self.cell, 1, &["get", "datastores"]));
+        self.bring_back();
+    }
+
+    fn a_leader_that_nobody_reaches_moves_nothing(&self) {
+        claim("a leader whose own port is blocked for 30 s moves nothing");
+        let (began, before) = (wait::now(), self.cell.hypervisors());
+        let loss = || self.ask(&["get", "container-vm", "db"])["last_loss"].clone();
+        let last_loss = loss();
+        assert!(last_loss.is_object(), "{last_loss}");
+        self.hosts.iter().for_each(|host| host.block(&self.cell, NODES_PORT, true));
+        self.await_answer(&["incident", "list", "--open"], "all are silent", |open| {
+            open[2].is_object()
+        });
+        while began.elapsed() < Duration::from_secs(30) {
+            self.client.await_more();
+        }
+        assert!(self.ask(&["ha", "show", &self.cluster])["braked_since_ms"].is_u64());
+        self.hosts.iter().for_each(|host| host.block(&self.cell, NODES_PORT, false));
+        self.is_whole();
+        assert_eq!((self.cell.hypervisors(), loss()), (before, last_loss));
+        assert!(self.ask(&["ha", "show", &self.cluster])["braked_since_ms"].is_null());
+    }
+
+    fn the_loss_of_a_node_moves_nothing(&mut self) {
+        claim("a host whose node alone is dead keeps what it runs");
+        let (host, began, before) = (self.host(), wait::now(), self.cell.hypervisors());
+        host.signal_process(&self.cell, "node", Signal::KILL);
+        let number = self.await_finding(&host, "agent-down");
+        while began.elapsed() < LEASE_AND_MORE {
+            self.client.await_more();
+        }
+        let incident = self.ask(&["incident", "show", &number]);
+        assert!(incident["casualties"][0].is_null(), "{incident}");
+        assert_eq!(incident["left"][0]["reason"], "its host may be running it", "{incident}");
+        self.bring_back();
+        assert_eq!(self.cell.hypervisors(), before);
+    }
+
+    fn two_hosts_at_once_brake(&mut self) {
+        claim("the loss of two hosts of three moves nothing until an operator says so");
+        let host = self.host();
+        let other = self.hosts.iter().find(|other| other.name != host.name).expect("three hosts");
+        for lost in [&host, other] {
+            lost.signal(&self.cell, Signal::KILL);
+        }
+        let number = self.await_finding(&host, "dead");
+        self.await_finding(other, "dead");
+        assert!(self.ask(&["ha", "show", &self.cluster])["braked_since_ms"].is_u64());
+        let incident = self.ask(&["incident", "show", &number]);
+        let reason = incident["left"][0]["reason"].as_str().unwrap_or_default();
+        assert!(reason.contains("braked") && incident["casualties"][0].is_null(), "{incident}");
+        let began = wait::now();
+        self.ask(&["ha", "release-brake", &self.cluster]);
+        self.await_recovery("brake released", &host, &number, began);
+        self.bring_back();
+    }
+
+    fn ask(&self, arguments: &[&str]) -> Value {
+        command_line::json(&self.cell, 1, arguments)
+    }
+
+    /// Where the database runs.
+    fn host(&self) -> Host {
+        let name = host_of(&self.cell, "db");
+        self.hosts.iter().find(|host| host.name == name).expect("a host of the cell").clone()
+    }
+
+    /// Answers the number of its incident.
+    fn await_finding(&self, host: &Host, finding: &str) -> String {
+        let what = format!("{} is {finding}", host.name);
+        let shown = self.await_answer(&["get", "host", &host.name], &what, |shown| {
+            shown["condition"] == finding
+        });
+        assert!(shown["evidence"][0].is_object(), "{shown}");
+        shown["incident"].to_string()
+    }
+
+    fn await_incident(&self, number: &str, what: &str, is_so: impl Fn(&Value) -> bool) -> Value {
+        self.await_answer(&["incident", "show", number], what, is_so)
+    }
+
+    fn await_answer(&self, question: &[&str], what: &str, is_so: impl Fn(&Value) -> bool) -> Value {
+        wait::until(LIMIT, what, || {
+            // Each look is a process, and guests need the processors.
+            (0..10).for_each(|_| wait::pause());
+            let answer = self.ask(question);
+            if is_so(&answer) { Ok(answer) } else { Err(answer.to_string()) }
+        })
+    }
+
+    /// Until the client is served again; answers the casualty.
+    fn await_recovery(&self, fault: &str, lost: &Host, number: &str, began: Instant) -> Value {
+        let incident = self.await_incident(number, "the database is restarted", |incident| {
+            incident["casualties"][0]["fate"] == "restarted"
+        });
+        let runs = began.elapsed().as_secs_f64();
+        self.client.await_more();
+        let serves = began.elapsed().as_secs_f64();
+        eprintln!("{fault}: runs again after {runs:.2} s, serves its client after {serves:.2} s");
+        eprintln!("{}", command_line::ok(&self.cell, 1, &["incident", "show", number]));
+        let casualty = incident["casualties"][0].clone();
+        assert_eq!(casualty["fresh_delta"], false, "{casualty}");
+        if !self.ask(&["get", "host", &lost.name])["incident"].is_null() {
+            assert_ne!(casualty["restarted_on"], lost.name.as_str(), "{casualty}");
+        }
+        casualty
+    }
+
+    /// Starts whatever was killed.
+    fn bring_back(&mut self) {
+        self.cell.start();
+        self.cell.kill_up();
+        self.is_whole();
+    }
+
+    /// All hosts are connected, and the database runs once and has all that it acknowledged.
+    fn is_whole(&self) {
+        self.await_answer(&["incident", "list", "--open"], "no incident is open", |open| {
+            open[0].is_null()
+        });
+        wait::until(LIMIT, "one hypervisor is left", || match self.cell.hypervisors() {
+            all if all.len() == 1 => Ok(()),
+            all => Err(format!("{all:?}")),
+        });
+        self.client.await_more();
+        let overlaps = self.overlaps.lock().expect("its watcher does not panic");
+        assert!(overlaps.is_empty(), "these runs went on beside later ones: {overlaps:?}");
+    }
+}
+
+/// Each run says `tick` five times a second, and its hypervisor writes that into `log.<epoch>` in `directory`,
+/// whatever else lives. So a log that gains one after a later log had one shows two runs at once.
+fn watch_runs(directory: PathBuf) -> Arc<Mutex<Vec<u64>>> {
+    wait::until(LIMIT, "the first run is heard", || {
+        let heard = logs(&directory).values().any(|log| ticks(log) > 0);
+        heard.then_some(()).ok_or_else(|| format!("{:?}", files_below(&directory)))
+    });
+    let overlaps = Arc::<Mutex<Vec<u64>>>::default();
+    let found = overlaps.clone();
+    std::thread::spawn(move || {
+        let mut overtaken: BTreeMap<u64, usize> = BTreeMap::new();
+        while Arc::strong_count(&found) > 1 {
+            let mut is_overtaken = false;
+            // The newest first, so that what is counted of an older one is of a later time.
+            for (epoch, log) in logs(&directory).iter().rev() {
+                let now = ticks(log);
+                if is_overtaken && overtaken.insert(*epoch, now).is_some_and(|then| now > then) {
+                    found.lock().expect("its reader does not panic").push(*epoch);
+                }
+                is_overtaken |= now > 0;
+            }
+            wait::pause();
+        }
+    });
+    overlaps
+}
+
+/// By epoch.
+fn logs(directory: &Path) -> BTreeMap<u64, PathBuf> {
+    let epoch = |file: &Path| file.file_name()?.to_str()?.strip_prefix("log.")?.parse().ok();
+    files_below(directory).into_iter().filter_map(|file| Some((epoch(&file)?, file))).collect()
+}
+
+fn ticks(log: &Path) -> usize {
+    String::from_utf8_lossy(&std::fs::read(log).unwrap_or_default()).matches("tick").count()
+}

@@ -1,0 +1,152 @@
+//! Several services at once, as Compose brings them up: the program of old and today's plugin of the `docker`
+//! client.
+
+use std::collections::BTreeSet;
+use std::process::Command;
+use std::time::Duration;
+
+use berth_tests::cell::Cell;
+use berth_tests::docker::Docker;
+use berth_tests::{command_line, from_environment, shell, wait};
+
+/// Where the service `door` takes orders; `DOOR` in the file.
+const PORT: u16 = 26480;
+
+/// A web server, a cache, a database on a volume, and one with a fixed address that asks them all.
+const SERVICES: &str = r#"
+services:
+  web:
+    image: nginx
+    ports: ["80"]
+    depends_on: [cache]
+  cache:
+    image: redis
+  db:
+    image: postgres
+    command:
+      - sh
+      - -c
+      - |
+        echo "listen_addresses = '*'" >> /etc/postgresql/15/main/postgresql.conf
+        exec pg_ctlcluster --foreground 15 main start
+    volumes: ["tables:/var/lib/postgresql"]
+    healthcheck:
+      test: ["CMD", "/usr/lib/postgresql/15/bin/pg_isready"]
+      interval: 1s
+      timeout: 20s
+      retries: 100
+  door:
+    image: busybox
+    command: nc -ll -p 7 -e sh
+    ports: ["${DOOR}:7"]
+    networks:
+      default: {}
+      staff: {ipv4_address: 10.77.0.9}
+    depends_on:
+      web: {condition: service_started}
+      db: {condition: service_healthy}
+networks:
+  staff:
+    ipam:
+      config: [{subnet: 10.77.0.0/24}]
+volumes:
+  tables: {}
+"#;
+
+/// Names what is shown, so that a failure says how far the story went.
+fn claim(what: &str) {
+    eprintln!("-- {what}");
+}
+
+#[test]
+fn compose_brings_up_services_that_find_each_other() {
+    let mut cell = Cell::up("cp", 26400);
+    let docker = cell.docker(1);
+    for image in ["busybox", "nginx", "redis", "postgres"] {
+        docker.ok(&["load", "-i", Cell::image_archive(image).to_str().expect("a text path")]);
+    }
+    let plugins = docker.config.join("cli-plugins");
+    std::fs::create_dir(&plugins).expect("a directory for plugins");
+    let plugin = from_environment("DOCKER_COMPOSE");
+    std::os::unix::fs::symlink(plugin, plugins.join("docker-compose")).expect("a link");
+    let file = cell.state.path().join("compose.yaml");
+    std::fs::write(&file, SERVICES).expect("a file of services");
+    let file = file.to_str().expect("a text path");
+
+    for program in [&["docker-compose"][..], &["docker", "compose"]] {
+        let compose = |arguments: &[&str]| {
+            let words = [&program[1..], &["-f", file, "-p", "shop"], arguments].concat();
+            finish(docker.client(program[0]).args(words))
+        };
+        claim(&format!("{} brings up what depends on each other", program.join(" ")));
+        compose(&["up", "-d"]);
+        services_find_each_other(1);
+        assert!(compose(&["logs", "cache"]).contains("Ready to accept connections"));
+
+        claim("one name is that of several");
+        compose(&["up", "-d", "--scale", "web=3"]);
+        services_find_each_other(3);
+
+        claim("they are on more than one host");
+        let names = docker.ok(&["ps", "--format", "{{.Names}}"]);
+        let hosts: BTreeSet<String> =
+            names.lines().map(|name| command_line::host_of(&cell, name)).collect();
+        assert!(hosts.len() > 1, "{names}: {hosts:?}");
+
+        claim("a service with a fixed address is made anew, and has it again");
+        let before = door_at_its_address();
+        compose(&["up", "-d", "--force-recreate", "--no-deps", "-t", "1", "door"]);
+        assert_ne!(door_at_its_address(), before);
+
+        claim("names are there while every scheduler is dead");
+        cell.kill_up();
+        cell.kill_processes(&["scheduler"]);
+        services_find_each_other(3);
+        cell.start();
+
+        claim("nothing is left of them");
+        compose(&["down", "-v", "-t", "1"]);
+        nothing_is_left(&docker);
+    }
+}
+
+/// `webs`: how many containers the service `web` has.
+fn services_find_each_other(webs: usize) {
+    let page = shell::ask(PORT, "wget -qO- http://web/");
+    assert!(page.contains("nginx"), "{page}");
+    assert_eq!(shell::ask(PORT, "echo PING | nc -w 10 cache 6379"), "+PONG");
+    // The first word of a client that wants TLS; a server says at once whether it has that.
+    let hello = r"printf '\000\000\000\010\004\322\026\057' | nc -w 10 db 5432";
+    let answer = shell::ask(PORT, hello);
+    assert!(["S", "N"].contains(&answer.as_str()), "{answer}");
+    // Other hosts hear of a container a moment after it runs.
+    wait::until(Duration::from_secs(60), "the name has all its addresses", || {
+        let found = shell::ask(PORT, "nslookup -type=a web");
+        let count = found.lines().filter(|line| line.starts_with("Address: ")).count();
+        assert!(count <= webs, "{found}");
+        if count == webs { Ok(()) } else { Err(found) }
+    });
+}
+
+/// The host name of the container that `door` has now.
+fn door_at_its_address() -> String {
+    let addresses = shell::ask(PORT, "ip addr");
+    assert!(addresses.contains("inet 10.77.0.9/24"), "{addresses}");
+    shell::ask(PORT, "hostname")
+}
+
+fn nothing_is_left(docker: &Docker) {
+    assert_eq!(docker.ok(&["ps", "-aq"]), "");
+    assert_eq!(docker.ok(&["volume", "ls", "-q"]), "");
+    assert_eq!(docker.ok(&["network", "ls", "-q", "--filter", "type=custom"]), "");
+}
+
+/// Has as much time as it needs: a database that is new takes long in a translated guest.
+fn finish(client: &mut Command) -> String {
+    client.env("DOOR", PORT.to_string()).env("COMPOSE_HTTP_TIMEOUT", "600");
+    let output = client.output().expect("`cargo xtask test` sees that Compose is there");
+    let [said, errors] =
+        [&output.stdout, &output.stderr].map(|text| String::from_utf8_lossy(text).into_owned());
+    assert!(output.status.success(), "{client:?}: {}: {said}{errors}", output.status);
+    said
+}

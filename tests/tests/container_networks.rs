@@ -1,0 +1,128 @@
+//! Container networks: container VMs with addresses of their own on a network of the building, with either
+//! network driver.
+
+use std::io;
+use std::net::{Ipv4Addr, TcpStream};
+use std::time::Duration;
+
+use berth_tests::cell::Cell;
+use berth_tests::dhcp::DhcpServer;
+use berth_tests::docker::Docker;
+use berth_tests::islands::ran_as_root;
+use berth_tests::outside::Outside;
+use berth_tests::{command_line, leftovers, shell, wait};
+
+/// The building's router; here it is the outside.
+const ROUTER: &str = "10.7.0.1";
+/// Of a container's own address, and leads to its shell.
+const PORT: u16 = 27080;
+
+/// Names what is shown, so that a failure says how far the story went.
+fn claim(what: &str) {
+    eprintln!("-- {what}");
+}
+
+#[test]
+fn container_vms_have_addresses_in_the_building() {
+    if !ran_as_root("container_vms_have_addresses_in_the_building") {
+        story("cs", 27000, "switch", &["scheduler", "node", "keeper"]);
+    }
+}
+
+#[test]
+fn with_the_kernel_no_process_is_needed_for_them() {
+    if !ran_as_root("with_the_kernel_no_process_is_needed_for_them") {
+        story("ck", 27100, "kernel", &["scheduler", "node", "keeper", "switch"]);
+    }
+}
+
+/// `needless`: processes without which they go on.
+fn story(name: &str, port_base: u16, driver: &str, needless: &[&str]) {
+    let arguments = ["--uplink", "lan=br-lan", "--network-driver", driver];
+    let mut cell = Cell::up_with(name, port_base, &arguments);
+    let outside = Outside::make(&cell);
+    outside.ip(&["addr", "add", &format!("{ROUTER}/24"), "dev", "eth0"]);
+    outside.answer();
+    let docker = cell.docker(1);
+    docker.ok(&["load", "-i", Cell::image_archive("busybox").to_str().expect("a text path")]);
+    let set = ["network", "set", "lan", "--endpoint", "default", "--uplink", "lan"];
+    let plan = ["--subnet", "10.7.0.0/24", "--gateway", ROUTER];
+    let range = ["--range", "10.7.0.128/25"];
+    command_line::ok(&cell, 1, &[&set[..], &plan, &range].concat());
+    for host in ["h1", "h2"] {
+        let select = format!("host={host}");
+        command_line::ok(&cell, 1, &["rule", "create", host, "--select", &select, "hosts", host]);
+    }
+
+    claim("each has an address of its own there, by which others see it and reach it");
+    run(&docker, "one", "h1", "lan");
+    run(&docker, "two", "h2", "lan");
+    let [one, two] = ["one", "two"].map(|name| address(&docker, name));
+    for (name, own, whom, other) in [("one", one, "two", two), ("two", two, "one", one)] {
+        assert!(own.octets()[3] > 128, "{name} has {own}");
+        assert_eq!(ask(&outside, own, "hostname"), name);
+        assert_eq!(ask(&outside, own, &format!("echo who | nc -w 10 {ROUTER} 7")), own.to_string());
+        let across = format!("echo hostname | nc -w 10 {other} {PORT}");
+        assert_eq!(ask(&outside, own, &across), whom);
+    }
+
+    claim("what is not published is no door, and no port of hosts is taken");
+    assert!(connect(&outside, one, shell::PORT).is_err());
+    run(&docker, "third", "h1", "bridge");
+    assert_eq!(shell::ask(PORT, "hostname"), "third");
+
+    claim("they go on without the processes of their hosts");
+    let before = cell.hypervisors();
+    cell.kill_up();
+    cell.kill_processes(needless);
+    for (name, own) in [("one", one), ("two", two)] {
+        assert_eq!(ask(&outside, own, "hostname"), name);
+    }
+    let across = format!("echo hostname | nc -w 10 {two} {PORT}");
+    assert_eq!(ask(&outside, one, &across), "two");
+    cell.start();
+    assert_eq!(cell.hypervisors(), before);
+    docker.ok(&["rm", "-f", "one", "two", "third"]);
+    command_line::ok(&cell, 1, &["network", "delete", "lan", "--endpoint", "default"]);
+
+    claim("where a server of the building gives addresses, it gives theirs, and they renew them");
+    let server = DhcpServer::start(&outside, "10.7.0");
+    command_line::ok(&cell, 1, &[&set[..], &plan, &["--dhcp", "--dns", ROUTER]].concat());
+    run(&docker, "guest", "h1", "lan");
+    let guest = address(&docker, "guest");
+    assert!((200..=210).contains(&guest.octets()[3]), "{guest}");
+    assert_eq!(ask(&outside, guest, "hostname"), "guest");
+    server.await_lent(&guest.to_string(), 3);
+    assert_eq!(ask(&outside, guest, "hostname"), "guest");
+    docker.ok(&["rm", "-f", "guest"]);
+    command_line::ok(&cell, 1, &["network", "delete", "lan", "--endpoint", "default"]);
+    leftovers::await_none(&cell);
+}
+
+/// Starts a container with a shell behind [`PORT`].
+fn run(docker: &Docker, name: &str, host: &str, network: &str) {
+    let (label, publish) = (format!("host={host}"), format!("{PORT}:{}", shell::PORT));
+    let run = ["run", "-d", "--name", name, "--hostname", name, "-l", &label, "-m", "64m"];
+    let place = ["--network", network, "-p", &publish, "busybox"];
+    docker.ok(&[&run[..], &place, &shell::COMMAND].concat());
+}
+
+/// One that a server gave is known a moment after the container's start.
+fn address(docker: &Docker, name: &str) -> Ipv4Addr {
+    let format = "{{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}}";
+    wait::until(Duration::from_secs(30), "it has an address", || {
+        let address = docker.ok(&["inspect", "-f", format, name]);
+        let found = address.parse().ok().filter(|found: &Ipv4Addr| !found.is_unspecified());
+        found.ok_or_else(|| format!("{name}: `{address}`"))
+    })
+}
+
+/// What the container with this address says to the building.
+fn ask(outside: &Outside, address: Ipv4Addr, script: &str) -> String {
+    shell::ask_over(|| connect(outside, address, PORT), script)
+}
+
+fn connect(outside: &Outside, address: Ipv4Addr, port: u16) -> io::Result<TcpStream> {
+    let patience = Duration::from_secs(5);
+    outside.within(|| TcpStream::connect_timeout(&(address, port).into(), patience))
+}

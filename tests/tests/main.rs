@@ -1,0 +1,39 @@
+//! Tests of the whole: over the tree, over processes and over real guests.
+//!
+//! One program has all of these tests: each further one would link all of berth again, 160 MB a time.
+
+mod access;
+mod availability;
+mod bench;
+mod chaos;
+mod compose;
+mod container_networks;
+mod crowds;
+mod databases;
+mod datastores;
+mod engine;
+mod first_light;
+mod full_disk;
+mod images;
+mod inside;
+mod loss_of_processes;
+mod many_networks;
+mod metrics;
+mod migration;
+mod migration_with_disks;
+mod networks;
+mod out_of_memory;
+mod placement;
+mod placement_api;
+mod programs;
+mod refusals;
+mod replicas;
+mod restore;
+mod revocation;
+mod rolling_upgrade;
+mod soak;
+mod tidy;
+mod trust;
+mod volume_jobs;
+mod volumes;
+mod volumes_on_nfs;

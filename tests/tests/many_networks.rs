@@ -1,0 +1,129 @@
+//! A thousand networks, and containers that are on as many as they can be: all of them work, and nothing of them
+//! stays behind.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
+
+use berth_tests::cell::Cell;
+use berth_tests::docker::{Docker, finish, spawn};
+use berth_tests::islands::ran_as_root;
+use berth_tests::{command_line, leftovers, shell, wait};
+
+const NETWORKS: usize = 1000;
+/// Docker clients that run at once.
+const AT_ONCE: usize = 20;
+/// Most of one container.
+const JOINED: usize = 16;
+/// Interfaces that a host of a cell has without any network.
+const OWN: [&str; 2] = ["eth0", "lo"];
+
+/// Names what is shown, so that a failure says how far the story went.
+fn claim(what: &str) {
+    eprintln!("-- {what}");
+}
+
+#[test]
+fn a_thousand_networks_come_and_go() {
+    if !ran_as_root("a_thousand_networks_come_and_go") {
+        story("mn", 27200, "switch");
+    }
+}
+
+#[test]
+fn the_kernel_keeps_nothing_of_a_thousand_networks() {
+    if !ran_as_root("the_kernel_keeps_nothing_of_a_thousand_networks") {
+        story("mk", 27300, "kernel");
+    }
+}
+
+fn story(name: &str, port_base: u16, driver: &str) {
+    let cell = Cell::up_with(name, port_base, &["--hosts", "2", "--network-driver", driver]);
+    let docker = cell.docker(1);
+    docker.ok(&["load", "-i", Cell::image_archive("busybox").to_str().expect("a text path")]);
+
+    claim("a thousand networks are made");
+    let networks: Vec<String> = (1..=NETWORKS).map(|number| format!("net{number}")).collect();
+    for some in networks.chunks(AT_ONCE) {
+        let making =
+            some.iter().map(|name| (name, spawn(docker.command(&["network", "create", name]))));
+        for (name, child) in making.collect::<Vec<_>>() {
+            finish(child, "docker network create").expect_success(name);
+        }
+    }
+    assert_eq!(custom(&docker), NETWORKS);
+
+    claim("containers are on sixteen of them, and reach each other on each");
+    for (name, host) in [("one", "h1"), ("near", "h1"), ("far", "h2")] {
+        let select = format!("who={name}");
+        let pin = format!("pin-{name}");
+        command_line::ok(&cell, 1, &["rule", "create", &pin, "--select", &select, "hosts", host]);
+        let run = ["run", "-d", "--name", name, "--hostname", name, "-l", &select, "-m", "64m"];
+        let first = ["--network", &networks[0], "busybox"];
+        docker.ok(&[&run[..], &first, &shell::COMMAND].concat());
+        for network in &networks[1..JOINED] {
+            docker.ok(&["network", "connect", network, name]);
+        }
+    }
+    let ask = "for who; do echo hostname | nc -w 20 $who 7; done";
+    for other in ["near", "far"] {
+        let format = "{{range .NetworkSettings.Networks}}{{.IPAddress}} {{end}}";
+        let addresses = docker.ok(&["inspect", "-f", format, other]);
+        let addresses: Vec<&str> = addresses.split_whitespace().collect();
+        assert_eq!(addresses.len(), JOINED);
+        let said = docker.ok(&[&["exec", "one", "sh", "-c", ask, "sh"], &addresses[..]].concat());
+        assert_eq!(said.lines().collect::<Vec<&str>>(), [other; JOINED]);
+    }
+    let used = traces(&cell);
+    assert_eq!(used.is_empty(), driver == "switch", "{used:?}");
+
+    claim("nothing is left of them");
+    docker.ok(&["rm", "-f", "one", "near", "far"]);
+    leftovers::await_none(&cell);
+    docker.ok(&["network", "prune", "-f"]);
+    assert_eq!(custom(&docker), 0);
+    // Who spoke by UDP is remembered for a minute.
+    wait::until(Duration::from_secs(120), "the hosts' kernels have nothing of them", || {
+        let left = traces(&cell);
+        if left.is_empty() { Ok(()) } else { Err(format!("{left:?}")) }
+    });
+    leftovers::await_none(&cell);
+}
+
+/// How many networks clients have made.
+fn custom(docker: &Docker) -> usize {
+    docker.ok(&["network", "ls", "-q", "--filter", "type=custom"]).lines().count()
+}
+
+/// What the hosts' kernels have of networks and of machines on them: interfaces, and elements of the
+/// filter's sets.
+fn traces(cell: &Cell) -> Vec<String> {
+    let description = cell.description();
+    let mut found = Vec::new();
+    for host in description["hosts"].as_array().expect("a list of hosts") {
+        let namespace = host["namespace"].as_str().expect("hosts have namespaces");
+        let said = |words: &[&str]| {
+            let output = Command::new("ip").args(["netns", "exec", namespace]).args(words).output();
+            let output = output.expect("`ip` is on PATH");
+            assert!(output.status.success(), "{words:?}: {output:?}");
+            String::from_utf8_lossy(&output.stdout).into_owned()
+        };
+        let links = said(&["ls", "/sys/class/net"]);
+        let spare = spare_taps(Path::new(host["run"].as_str().expect("a path")));
+        let links = links.lines().filter(|link| !OWN.contains(link) && !spare.contains(*link));
+        found.extend(links.map(|link| format!("{namespace}: {link}")));
+        let filter = said(&["nft", "list", "ruleset"]);
+        let sets = filter.lines().filter(|line| line.contains("elements = "));
+        found.extend(sets.map(|line| format!("{namespace}: {}", line.trim())));
+    }
+    found
+}
+
+/// Taps of spare machines: each has one before it is on any network, and they stay for minutes after
+/// the last start.
+fn spare_taps(run: &Path) -> BTreeSet<String> {
+    let spares = std::fs::read_dir(run.join("spares")).into_iter().flatten().flatten();
+    let words = spares.filter_map(|it| std::fs::read_to_string(it.path().join("cable")).ok());
+    words.filter_map(|word| Some(format!("b0{}", word.get(..12)?))).collect()
+}

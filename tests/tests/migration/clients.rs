@@ -1,0 +1,204 @@
+//! Docker clients that are at work in a container while it moves.
+
+use std::fs::{self, File};
+use std::io::{Read as _, Write as _};
+use std::path::PathBuf;
+use std::process::{Child, Command, Stdio};
+use std::sync::mpsc::{self, Sender, TryRecvError};
+use std::thread::JoinHandle;
+
+use berth_tests::cell::Cell;
+use berth_tests::docker::{self, Docker, Outcome, finish};
+use berth_tests::wait;
+use serde_json::{Value, json};
+
+use super::LIMIT;
+
+/// One whose output goes to a file.
+pub struct Reader {
+    pub client: Child,
+    file: PathBuf,
+}
+
+/// An exec that is given numbered lines all the time, and says each again on stdout and on stderr.
+pub struct Echo {
+    client: Child,
+    files: [PathBuf; 2],
+    /// Writes until the sender is dropped, and answers what.
+    writer: (Sender<()>, JoinHandle<String>),
+}
+
+/// An exec with a terminal and no client, which ends once that has a certain size.
+pub struct Terminal {
+    url: String,
+}
+
+/// A `docker cp` out of the container, of which only the beginning is read until it is to finish.
+pub struct Download {
+    client: Child,
+}
+
+impl Reader {
+    pub fn start(cell: &Cell, docker: &Docker, arguments: &[&str]) -> Reader {
+        let file = cell.state.path().join(format!("{}.out", arguments[0]));
+        let mut command = docker.command(arguments);
+        let output = File::create(&file).expect("a file in the state directory");
+        command.stdin(Stdio::piped()).stdout(output);
+        Reader { client: command.spawn().expect("the `docker` client is on PATH"), file }
+    }
+
+    pub fn await_line(&self, line: &str) {
+        wait::until(LIMIT, &format!("the container says `{line}`"), || {
+            let text = fs::read_to_string(&self.file).map_err(|error| error.to_string())?;
+            if text.lines().any(|said| said == line) { Ok(()) } else { Err(text) }
+        });
+    }
+
+    /// All that it read, once the container has ended.
+    pub fn finish(self) -> String {
+        finish(self.client, "a client that reads output");
+        fs::read_to_string(&self.file).expect("what the client wrote")
+    }
+}
+
+impl Echo {
+    pub fn start(cell: &Cell, docker: &Docker, container: &str) -> Echo {
+        let files = ["exec.out", "exec.err"].map(|name| cell.state.path().join(name));
+        let [out, err] = files.each_ref().map(|file| File::create(file).expect("a file"));
+        let script = "tee /dev/stderr; exit 7";
+        let mut command = docker.command(&["exec", "-i", container, "sh", "-c", script]);
+        command.stdin(Stdio::piped()).stdout(out).stderr(err);
+        let mut client = command.spawn().expect("the `docker` client is on PATH");
+        let mut input = client.stdin.take().expect("stdin is piped");
+        let (wanted, is_wanted) = mpsc::channel();
+        let writer = std::thread::spawn(move || {
+            let mut said = String::new();
+            for number in (0_u64..).take_while(|_| is_wanted.try_recv() == Err(TryRecvError::Empty))
+            {
+                let line = format!("line {number}\n");
+                input.write_all(line.as_bytes()).expect("the exec is attached");
+                said += &line;
+                wait::pause();
+            }
+            said
+        });
+        Echo { client, files, writer: (wanted, writer) }
+    }
+
+    pub fn await_more(&self) {
+        let length = || fs::metadata(&self.files[0]).expect("a file").len();
+        let before = length();
+        wait::until(LIMIT, "the exec says more", || {
+            if length() > before { Ok(()) } else { Err(self.last_words()) }
+        });
+    }
+
+    pub fn finish(self) {
+        let last_words = self.last_words();
+        let (wanted, writer) = self.writer;
+        drop(wanted);
+        let said = writer.join().expect("the exec takes all");
+        assert_eq!(finish(self.client, "an attached exec").code, Some(7), "{last_words}");
+        for file in self.files {
+            let heard = fs::read_to_string(&file).expect("what the client wrote");
+            let differs = heard.lines().zip(said.lines()).find(|(heard, said)| heard != said);
+            assert_eq!((differs, heard.len()), (None, said.len()), "{}", file.display());
+        }
+        eprintln!("through an exec: {} lines", said.lines().count());
+    }
+
+    fn last_words(&self) -> String {
+        let text = fs::read_to_string(&self.files[1]).unwrap_or_default();
+        text.lines().last().unwrap_or_default().to_owned()
+    }
+}
+
+impl Terminal {
+    pub fn start(docker: &Docker, container: &str) -> Terminal {
+        let engine = docker.host.replace("tcp:", "http:");
+        let script = "until [ \"$(stty size)\" = '33 101' ]; do sleep 2; done; exit 9";
+        let exec = json!({ "Tty": true, "AttachStdin": true, "Cmd": ["sh", "-c", script] });
+        let created = post(&format!("{engine}/containers/{container}/exec"), &exec);
+        let created: Value = serde_json::from_str(&created).expect("JSON");
+        let url = format!("{engine}/exec/{}", created["Id"].as_str().expect("an id"));
+        post(&format!("{url}/start"), &json!({ "Detach": true, "Tty": true }));
+        Terminal { url }
+    }
+
+    pub fn resize_and_await_its_end(self) {
+        let inspect = || {
+            let shown =
+                berth_tests::cell::fetch(&format!("{}/json", self.url)).expect("it is known");
+            serde_json::from_str::<Value>(&shown).expect("JSON")
+        };
+        assert_eq!(inspect()["Running"], true);
+        post(&format!("{}/resize?h=33&w=101", self.url), &json!({}));
+        wait::until(LIMIT, "it sees its size and ends", || match inspect() {
+            shown if shown["ExitCode"] == 9 => Ok(()),
+            shown => Err(shown.to_string()),
+        });
+    }
+}
+
+impl Download {
+    /// Between the two words of the file: more than connections hold on their way.
+    const HOLE_MIB: usize = 24;
+
+    pub fn start(docker: &Docker, container: &str) -> Download {
+        let script = format!(
+            "printf first > /sparse; printf last | dd of=/sparse bs=1M seek={} conv=notrunc",
+            Self::HOLE_MIB
+        );
+        docker.ok(&["exec", container, "sh", "-c", &script]);
+        let mut client =
+            docker::spawn(docker.command(&["cp", &format!("{container}:/sparse"), "-"]));
+        let output = client.stdout.as_mut().expect("stdout is piped");
+        output.read_exact(&mut [0; 512]).expect("the header of the file");
+        Download { client }
+    }
+
+    pub fn finish(self) {
+        let Outcome { code, stdout, stderr } = finish(self.client, "docker cp");
+        // The file fills its last block, and two more end the archive.
+        let (hole, length) = (Self::HOLE_MIB << 20, (Self::HOLE_MIB << 20) + 3 * 512);
+        let found = (code, stdout.rfind("first"), stdout.find("last"), stdout.len());
+        assert_eq!(found, (Some(0), Some(0), Some(hole), length), "{stderr}");
+    }
+}
+
+/// Short ones, one after the other: each has its output and its exit code, whenever the container moves.
+pub fn while_execs_come_and_go(docker: &Docker, container: &str, work: impl FnOnce()) {
+    let (wanted, is_wanted) = mpsc::channel::<()>();
+    std::thread::scope(|scope| {
+        scope.spawn(move || {
+            while is_wanted.try_recv() == Err(TryRecvError::Empty) {
+                let outcome = docker.run(&["exec", container, "sh", "-c", "echo short; exit 3"]);
+                assert_eq!((outcome.code, &*outcome.stdout), (Some(3), "short\n"), "{outcome:?}");
+            }
+        });
+        work();
+        drop(wanted);
+    });
+}
+
+/// A `docker cp` into the container that has the beginning of an archive, and waits for the rest.
+pub fn begin_to_copy(docker: &Docker, container: &str) -> Child {
+    docker.ok(&["exec", container, "mkdir", "/copied"]);
+    let mut command = docker.command(&["cp", "-", &format!("{container}:/copied")]);
+    command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    let mut client = command.spawn().expect("the `docker` client is on PATH");
+    let archive = File::open(Cell::image_archive("redis")).expect("an archive");
+    let input = client.stdin.as_mut().expect("stdin is piped");
+    std::io::copy(&mut archive.take(1 << 20), input).expect("it is taken");
+    wait::until(LIMIT, "the copy has begun", || {
+        let there = docker.ok(&["exec", container, "ls", "-A", "/copied"]);
+        if there.is_empty() { Err("nothing is there".to_owned()) } else { Ok(()) }
+    });
+    client
+}
+
+fn post(url: &str, body: &Value) -> String {
+    let mut curl = Command::new("curl");
+    curl.args(["--silent", "--show-error", "--fail-with-body", "--json", &body.to_string(), url]);
+    finish(docker::spawn(curl), url).expect_success(url)
+}

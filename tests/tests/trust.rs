@@ -1,0 +1,297 @@
+//! Trust levels: who may begin to speak with whom, over TCP and UDP and with either network driver; and that no
+//! container begins with the machines of its cell.
+
+use std::collections::BTreeSet;
+use std::net::{Ipv4Addr, TcpListener};
+use std::process::{Child, Command, Stdio};
+use std::time::Duration;
+
+use berth_tests::cell::Cell;
+use berth_tests::docker::{Docker, finish, spawn};
+use berth_tests::islands::{Door, ip, ran_as_root};
+use berth_tests::outside::{Outside, doors_that_answer, own_doors};
+use berth_tests::{command_line, leftovers, shell, wait};
+
+/// Each level, and who of these may begin: the container with the outside; others on its network with it, at
+/// a port that is not published, and at one that is; the outside with it, at one that is, and at another.
+const LEVELS: [(&str, [bool; 5]); 5] = [
+    ("closed", [false, false, false, false, false]),
+    ("outbound", [true, false, false, false, false]),
+    ("peers", [false, true, true, false, false]),
+    ("published", [true, false, true, true, false]),
+    ("open", [true, true, true, true, true]),
+];
+/// Behind the gateway of every network.
+const BEYOND: &str = "203.0.113.9";
+const PUBLISHED: u16 = 8;
+const OTHER: u16 = 9;
+
+/// Says `yes` to whoever speaks to one of its addresses, by TCP or UDP.
+const SERVE: &str = r#"
+use IO::Socket::INET; use IO::Select;
+my $all = IO::Select->new;
+for my $at (@ARGV) {
+    $all->add(IO::Socket::INET->new(LocalAddr => $at, Listen => 9, ReuseAddr => 1) or die $@);
+    $all->add(IO::Socket::INET->new(LocalAddr => $at, Proto => "udp") or die $@);
+}
+while (1) {
+    for my $one ($all->can_read) {
+        if ($one->socktype == SOCK_STREAM) { my $who = $one->accept; print $who "yes" if $who }
+        elsif (my $who = $one->recv(my $said, 9)) { $one->send("yes", 0, $who) }
+    }
+}"#;
+
+/// Asks all of `tcp,address:port` at once, and says which answer.
+const ASK: &str = r#"
+use IO::Socket::INET; use IO::Select;
+for my $at (@ARGV) {
+    next if fork;
+    my ($kind, $whom) = split /,/, $at;
+    for (1 .. 5) {
+        my $one = IO::Socket::INET->new(PeerAddr => $whom, Proto => $kind, Timeout => 2) or next;
+        $one->send("?") if $kind eq "udp";
+        next unless IO::Select->new($one)->can_read(2);
+        $one->recv(my $said, 9);
+        if ($said eq "yes") { print "$at\n"; last }
+    }
+    exit;
+}
+1 while wait > 0;"#;
+
+/// Names what is shown, so that a failure says how far the story went.
+fn claim(what: &str) {
+    eprintln!("-- {what}");
+}
+
+#[test]
+fn each_trust_level_lets_begin_whom_it_says() {
+    if !ran_as_root("each_trust_level_lets_begin_whom_it_says") {
+        levels("ts", 26700, "switch");
+    }
+}
+
+#[test]
+fn the_kernel_holds_trust_levels_as_well() {
+    if !ran_as_root("the_kernel_holds_trust_levels_as_well") {
+        levels("tk", 26800, "kernel");
+    }
+}
+
+fn levels(name: &str, port_base: u16, driver: &str) {
+    let uplink = ["--uplink", "lan=br-lan", "--network-driver", driver];
+    let arguments = [&["--hosts", "2", "--replicas", "1"][..], &uplink].concat();
+    let cell = Cell::up_with(name, port_base, &arguments);
+    let outside = Outside::make(&cell);
+    outside.ip(&["addr", "add", &format!("{BEYOND}/32"), "dev", "lo"]);
+    // Asks for addresses as a router does: with the one that it has on the link.
+    let announce = "echo 2 > /proc/sys/net/ipv4/conf/all/arp_announce";
+    let told = outside.command("sh").args(["-c", announce]).status();
+    assert!(told.is_ok_and(|status| status.success()), "{announce}");
+    let docker = cell.docker(1);
+    docker.ok(&["load", "-i", Cell::image_archive("debian").to_str().expect("a text path")]);
+    for host in ["h1", "h2"] {
+        let select = format!("host={host}");
+        command_line::ok(&cell, 1, &["rule", "create", host, "--select", &select, "hosts", host]);
+    }
+
+    let beyond = format!("{BEYOND}:{OTHER}");
+    let _speaker = Speaker(
+        outside
+            .command("perl")
+            .args(["-e", SERVE, &beyond])
+            .stdin(Stdio::null())
+            .spawn()
+            .expect("`ip` is on PATH"),
+    );
+    let asks_beyond = || outside.command("perl");
+    let reached = BTreeSet::from(asked(BEYOND, OTHER));
+    wait::until(Duration::from_secs(30), "the outside answers itself", || {
+        let found = answers(asks_beyond(), &asked(BEYOND, OTHER));
+        if found == reached { Ok(()) } else { Err(format!("{found:?}")) }
+    });
+
+    for (number, (level, begins)) in (1..).zip(LEVELS) {
+        claim(&format!("{driver}: level {level}"));
+        let network = Network { level, subnet: format!("10.7.{number}") };
+        network.make(&cell, &outside);
+        network.start(&docker);
+        let target = docker.ok(&["inspect", "-f", ADDRESS, "target"]);
+        let target = target.as_str();
+        let [out, peer, peer_at_port, outside_at_port, outsider] = begins;
+        let rows = [
+            ("target", BEYOND, OTHER, out),
+            ("near", target, OTHER, peer),
+            ("far", target, OTHER, peer),
+            ("near", target, PUBLISHED, peer_at_port),
+            ("far", target, PUBLISHED, peer_at_port),
+            ("outside", target, PUBLISHED, outside_at_port),
+            ("outside", target, OTHER, outsider),
+        ];
+        // What is forbidden must never pass, and least of all in the round in which all else does.
+        wait::until(Duration::from_secs(90), &format!("{driver}, {level}: all that may"), || {
+            // All at once: who gets no answer asks for many seconds.
+            let asking = rows.map(|(who, whom, port, passes)| {
+                let within = || docker.command(&["exec", who, "perl"]);
+                let perl = if who == "outside" { asks_beyond() } else { within() };
+                let all = asked(whom, port);
+                (who, ask(perl, &all), all, passes)
+            });
+            let mut missing = Vec::new();
+            for (who, asker, all, passes) in asking {
+                let found = heard(asker);
+                assert!(passes || found.is_empty(), "{driver}, {level}: {who} reaches {found:?}");
+                if passes && found != BTreeSet::from(all.clone()) {
+                    missing.push(format!("{who} asks {all:?} and reaches {found:?}"));
+                }
+            }
+            if missing.is_empty() { Ok(()) } else { Err(missing.join("; ")) }
+        });
+        docker.ok(&["rm", "-f", "target", "near", "far"]);
+        // `rm` does not wait long for a slow host, and until that is done the network is in use.
+        leftovers::await_none(&cell);
+        command_line::ok(&cell, 1, &["network", "delete", level, "--endpoint", "default"]);
+    }
+}
+
+const ADDRESS: &str = "{{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}}";
+
+/// A network of the building, with the outside as its router.
+struct Network {
+    level: &'static str,
+    /// Without its last part.
+    subnet: String,
+}
+
+impl Network {
+    fn make(&self, cell: &Cell, outside: &Outside) {
+        let Network { level, subnet } = self;
+        let (whole, gateway) = (format!("{subnet}.0/24"), format!("{subnet}.1"));
+        outside.ip(&["addr", "add", &format!("{gateway}/24"), "dev", "eth0"]);
+        // What it asks itself comes from beyond.
+        outside.ip(&["route", "replace", &whole, "dev", "eth0", "src", BEYOND]);
+        let set = ["network", "set", level, "--endpoint", "default", "--uplink", "lan"];
+        let plan = ["--subnet", &whole, "--gateway", &gateway, "--trust", level];
+        command_line::ok(cell, 1, &[&set[..], &plan].concat());
+    }
+
+    /// `target` and `near` on one host, `far` on another; all serve the same.
+    fn start(&self, docker: &Docker) {
+        let all = format!("0.0.0.0:{PUBLISHED}");
+        let other = format!("0.0.0.0:{OTHER}");
+        let [tcp, udp] = ["tcp", "udp"].map(|kind| format!("{PUBLISHED}:{PUBLISHED}/{kind}"));
+        let starting = [("target", "host=h1"), ("near", "host=h1"), ("far", "host=h2")].map(
+            |(name, label)| {
+                let run = ["run", "-d", "--name", name, "-l", label, "-m", "128m"];
+                let network = ["--network", self.level, "-p", &tcp, "-p", &udp];
+                let serve = ["debian", "perl", "-e", SERVE, &all, &other];
+                (name, spawn(docker.command(&[&run[..], &network, &serve].concat())))
+            },
+        );
+        for (name, child) in starting {
+            finish(child, "docker run").expect_success(name);
+            let own = asked("127.0.0.1", OTHER);
+            wait::until(Duration::from_secs(60), "it listens", || {
+                let found = answers(docker.command(&["exec", name, "perl"]), &own);
+                if found.len() == own.len() { Ok(()) } else { Err(format!("{name}: {found:?}")) }
+            });
+        }
+    }
+}
+
+/// As [`ASK`] takes them.
+fn asked(address: &str, port: u16) -> [String; 2] {
+    ["tcp", "udp"].map(|kind| format!("{kind},{address}:{port}"))
+}
+
+/// Those of `all` that answer; `perl` runs it where the question is to come from.
+fn answers(perl: Command, all: &[String]) -> BTreeSet<String> {
+    heard(ask(perl, all))
+}
+
+fn ask(mut perl: Command, all: &[String]) -> Child {
+    perl.args(["-e", ASK]).args(all);
+    spawn(perl)
+}
+
+fn heard(asker: Child) -> BTreeSet<String> {
+    let said = finish(asker, "perl").expect_success("perl");
+    said.lines().map(str::to_owned).collect()
+}
+
+/// Ends when dropped.
+struct Speaker(Child);
+
+impl Drop for Speaker {
+    fn drop(&mut self) {
+        if let Err(error) = self.0.kill().and_then(|()| self.0.wait()) {
+            eprintln!("a server could not be ended: {error}");
+        }
+    }
+}
+
+#[test]
+fn no_container_reaches_hosts_or_schedulers() {
+    if ran_as_root("no_container_reaches_hosts_or_schedulers") {
+        return;
+    }
+    let cell = Cell::up_with("pr", 26900, &["--cluster", "default", "--cluster", "other"]);
+    let outside = Outside::make(&cell);
+    outside.answer();
+    outside.pass_for(&cell, BEYOND);
+    let docker = cell.docker(1);
+    docker.ok(&["load", "-i", Cell::image_archive("busybox").to_str().expect("a text path")]);
+
+    let run = ["run", "-d", "--name", "docked", "-m", "64m", "busybox"];
+    docker.ok(&[&run[..], &shell::COMMAND].concat());
+    let create = ["create", "--endpoint", "default", "--name", "placed", "--start", "busybox"];
+    command_line::ok(&cell, 1, &[&create[..], &shell::COMMAND].concat());
+
+    claim("no container of Docker's and none of /v1 reaches a host of any cluster at any address");
+    let open = format!("{BEYOND}:{}", shell::PORT);
+    let mut doors = own_doors(&cell);
+    doors.extend(more_addresses(&cell));
+    doors.push(open.clone());
+    // Nodes look at their addresses when they start.
+    cell.kill_processes(&["node"]);
+    for container in ["docked", "placed"] {
+        wait::until(Duration::from_secs(60), "its host is spoken with again", || {
+            let outcome = docker.run(&["exec", container, "true"]);
+            if outcome.code == Some(0) { Ok(()) } else { Err(format!("{outcome:?}")) }
+        });
+        wait::until(Duration::from_secs(90), "all of the cell is closed", || {
+            let answering = doors_that_answer(&docker, container, &doors);
+            if answering == [open.as_str()] { Ok(()) } else { Err(format!("{answering:?}")) }
+        });
+    }
+
+    claim("one of /v1 speaks with the outside alone");
+    let [docked, placed] = ["docked", "placed"].map(|name| {
+        let address = docker.ok(&["inspect", "-f", ADDRESS, name]);
+        format!("{address}:{}", shell::PORT)
+    });
+    for (asker, whom, reached) in
+        [("docked", &docked, true), ("docked", &placed, false), ("placed", &docked, false)]
+    {
+        let answering = doors_that_answer(&docker, asker, std::slice::from_ref(whom));
+        assert_eq!(!answering.is_empty(), reached, "{asker} asks {whom}");
+    }
+}
+
+/// Gives each host one, where something listens.
+fn more_addresses(cell: &Cell) -> Vec<String> {
+    let description = cell.description();
+    let hosts = description["hosts"].as_array().expect("a list of hosts");
+    let doors = hosts.iter().map(|host| {
+        let namespace = host["namespace"].as_str().expect("hosts have namespaces");
+        let address = host["address"].as_str().expect("the address of a host");
+        let [first, second, third, last] =
+            address.parse::<Ipv4Addr>().expect("an address").octets();
+        let more = Ipv4Addr::new(first, second, third, last + 100);
+        ip(&["-n", namespace, "addr", "add", &format!("{more}/24"), "dev", "eth0"]);
+        let bind = || TcpListener::bind((more, shell::PORT));
+        let listener = Door::to(namespace).within(bind).expect("nobody else listens there");
+        std::thread::spawn(move || listener.incoming().for_each(drop));
+        format!("{more}:{}", shell::PORT)
+    });
+    doors.collect()
+}
