@@ -88,7 +88,7 @@ fn clones(settings: &Settings, metrics: CloneMetrics) -> ClonesOptions {
     ClonesOptions {
         templates: templates_directory.unwrap_or_else(default),
         spares: settings.run_directory.join("spares"),
-        limits: enabled.then_some(Limits { idle, most }),
+        limits: (enabled && most > 0).then_some(Limits { idle, most }),
         usual: Some(Kind {
             vcpus: 1,
             memory: usual.memory_class(),

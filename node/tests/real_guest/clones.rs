@@ -134,6 +134,20 @@ async fn a_clone_is_bound_to_its_numa_node() {
 }
 
 #[actix_rt::test]
+async fn a_second_kind_has_clones_though_the_spares_of_the_first_take_all_places() {
+    let mut host = host().await;
+    for container in [1, 2] {
+        let mut settings = host.settings_of(container, 1, &["true"]);
+        settings.order.cpu_model = "Westmere".to_owned();
+        host.output_of(&settings).await;
+        stocked(&host.hypervisor).await;
+    }
+    assert!(host.counted("berth_node_vm_boots_total{boot=\"cold\"} 1"), "the first alone");
+    assert_eq!(spares(host.root.path()).len(), 2);
+    host.hypervisor.close().await;
+}
+
+#[actix_rt::test]
 async fn a_container_that_wants_a_machine_of_its_own_boots_it() {
     let mut host = host().await;
     let mut settings = host.settings(1, &["true"]);

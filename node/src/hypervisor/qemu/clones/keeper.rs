@@ -108,6 +108,12 @@ impl Clones {
         if let Some((kind, _)) = without {
             return Some(Chore::Template(kind.clone()));
         }
+        // Also where the spares of other kinds take all places: else its machines would boot for good.
+        for (kind, shelf) in shelves.iter().filter(|(_, shelf)| !shelf.proven && !shelf.rests()) {
+            if let Some(template) = &shelf.template {
+                return Some(Chore::Spare(kind.clone(), template.clone(), Purpose::Proof));
+            }
+        }
         let mut known: Vec<(&Kind, &mut Shelf)> =
             shelves.iter_mut().filter(|(_, shelf)| !shelf.rests()).collect();
         let uses: Vec<Use> = known.iter_mut().map(|(_, shelf)| shelf.usage()).collect();
@@ -115,8 +121,7 @@ impl Clones {
         match stock::step(&uses, limits, free_memory()) {
             Step::Make(at) => {
                 let (kind, shelf) = known.get(at)?;
-                let purpose = if shelf.proven { Purpose::Stock } else { Purpose::Proof };
-                Some(Chore::Spare((*kind).clone(), shelf.template.clone()?, purpose))
+                Some(Chore::Spare((*kind).clone(), shelf.template.clone()?, Purpose::Stock))
             }
             Step::End(at) => known.get_mut(at)?.1.spares.pop().map(|spare| Chore::End(vec![spare])),
             Step::Wait => Some(Chore::Wait),
