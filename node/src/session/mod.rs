@@ -253,6 +253,9 @@ impl Session {
     }
 
     fn beat(&mut self, context: &mut Context<Self>) {
+        // An interval would make up for the beats that a stall of this node cost, all at once, and the
+        // leader would count as silent for not answering them.
+        context.run_later(HEARTBEAT, Self::beat);
         self.untold.tell_again(&self.around.agent);
         self.tell_facts();
         if let Some(reason) = self.whole_wanted.take() {
@@ -289,7 +292,7 @@ impl Actor for Session {
             schedulers: SCHEDULERS.keep(directory.clone()),
             terms: TERMS.keep(directory.clone()),
         });
-        context.run_interval(HEARTBEAT, Self::beat);
+        context.run_later(HEARTBEAT, Self::beat);
         self.dial(context);
     }
 }

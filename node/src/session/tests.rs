@@ -67,6 +67,18 @@ struct Node {
     reports: Mailbox<Report>,
 }
 
+/// Ends a session, which its timer would keep alive whoever lets go of it.
+#[derive(actix::Message)]
+#[rtype(result = "()")]
+struct Die;
+
+impl Handler<Die> for Session {
+    type Result = ();
+    fn handle(&mut self, Die: Die, context: &mut Self::Context) {
+        actix::ActorContext::terminate(context);
+    }
+}
+
 impl Stage {
     async fn new(replicas: usize) -> Stage {
         let directory = tempfile::tempdir().unwrap();
@@ -134,7 +146,7 @@ impl Stage {
     async fn welcome(&self, replica: usize) -> Link {
         let (mut link, _) = self.meet(replica).await;
         let incarnation = Incarnation(0);
-        let welcome = FromScheduler::Welcome { cell: CELL, incarnation, silent_after_ms: 5000 };
+        let welcome = FromScheduler::Welcome { cell: CELL, incarnation, silent_after_ms: 600_000 };
         link.send(&welcome).await.unwrap();
         link
     }
@@ -302,8 +314,8 @@ async fn a_restarted_node_refuses_what_is_older_than_it_obeyed_before() {
         }
     };
     tokio::time::timeout(DEADLINE, kept).await.expect("the floor is kept");
-    // The first node's process is gone, as far as the second can tell.
-    drop((node, link));
+    node.session.send(Die).await.unwrap();
+    drop(link);
     let _again = stage.node();
     let mut link = stage.welcome(1).await;
     link.send(&update(None, &assignment(4, &[1, 2]))).await.unwrap();
@@ -386,8 +398,8 @@ async fn a_restarted_node_finds_schedulers_that_its_configuration_does_not_know(
     };
     tokio::time::timeout(DEADLINE, kept).await.expect("the schedulers are kept");
     drop(link);
-    stage.welcome(2).await;
-    drop(node);
+    let _link = stage.welcome(2).await;
+    node.session.send(Die).await.unwrap();
     let _again = stage.node_with(only_first);
     stage.welcome(2).await;
 }
@@ -423,8 +435,11 @@ async fn a_restored_cell_is_told_what_runs_here_before_it_is_obeyed() {
     drop(stage.welcome(1).await);
     assert!(matches!(ordered(&mut node).await, Orders::SessionLost));
     let (mut link, _) = stage.meet(1).await;
-    let welcome =
-        |number| FromScheduler::Welcome { cell: CELL, incarnation: number, silent_after_ms: 5000 };
+    let welcome = |number| FromScheduler::Welcome {
+        cell: CELL,
+        incarnation: number,
+        silent_after_ms: 600_000,
+    };
     link.send(&welcome(Incarnation(5))).await.unwrap();
     assert!(matches!(ordered(&mut node).await, Orders::AnswerRoll));
     let whole = update(None, &assignment(3, &[1]));
