@@ -52,7 +52,8 @@ async fn get(call: Call) -> Result<HttpResponse, Problem> {
 
 /// Schemas of everything that the operations take and give.
 pub struct Document {
-    generator: SchemaGenerator,
+    /// Knows every schema by now, so that asking it again only makes a reference.
+    generator: RefCell<SchemaGenerator>,
     definitions: Map<String, Value>,
     /// Of answers that `fields` cut down; filled as they are referred to.
     partials: RefCell<Map<String, Value>>,
@@ -87,7 +88,7 @@ impl Document {
             bound(schema);
         }
         let (partials, problems) = Default::default();
-        Self { generator, definitions, partials, problems }
+        Self { generator: generator.into(), definitions, partials, problems }
     }
 
     /// Every schema that has a name.
@@ -97,7 +98,7 @@ impl Document {
 
     /// How the document refers to a type.
     pub fn refer(&self, schema: SchemaOf) -> Value {
-        let mut value = schema(&mut self.generator.clone()).to_value();
+        let mut value = schema(&mut self.generator.borrow_mut()).to_value();
         bound(&mut value);
         value
     }
