@@ -5,6 +5,7 @@ use super::network::NAME_MAX;
 use super::uplinks::{self, Uplink};
 use super::{identity, ports};
 use anyhow::{Context, Result, bail};
+use berth_node::hypervisor::qemu::AcceleratorChoice;
 use berth_node::registry::RegistryOptions;
 use std::path::PathBuf;
 
@@ -44,6 +45,14 @@ pub struct UpArguments {
     /// What runs the container VMs; simulated ones run nothing, for trying out the control plane.
     #[arg(long, value_enum, default_value = "qemu")]
     pub hypervisor: Hypervisor,
+    /// How guests are executed. Saying it spares each host its probe, which takes five seconds where
+    /// KVM is there and does not work.
+    #[arg(long, value_enum, default_value = "probe", env = "BERTH_ACCELERATOR")]
+    pub accelerator: Accelerator,
+    /// Most machines that each host keeps ready for starts to come. Each takes seconds of a processor
+    /// and some 60 MiB; with 0 every container VM boots.
+    #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u16).range(..=1000))]
+    pub spares: u16,
     /// What carries frames between container VMs of a host. Dealt to the hosts in turn; may be given
     /// several times.
     #[arg(long = "network-driver", value_enum, default_value = "switch", value_name = "DRIVER")]
@@ -86,6 +95,26 @@ impl From<Hypervisor> for berth_node::options::HypervisorKind {
         match hypervisor {
             Hypervisor::Qemu => Self::Qemu,
             Hypervisor::Simulated => Self::Simulated,
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub enum Accelerator {
+    /// KVM if a guest really boots with it, else the translator.
+    Probe,
+    /// By the processor itself.
+    Kvm,
+    /// By QEMU's translator, which is ten to thirty times slower.
+    Tcg,
+}
+
+impl From<Accelerator> for AcceleratorChoice {
+    fn from(accelerator: Accelerator) -> Self {
+        match accelerator {
+            Accelerator::Probe => Self::Probe,
+            Accelerator::Kvm => Self::Kvm,
+            Accelerator::Tcg => Self::Tcg,
         }
     }
 }

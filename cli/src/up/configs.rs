@@ -30,6 +30,9 @@ pub struct Choices {
     pub clusters: Vec<String>,
     pub assets: PathBuf,
     pub hypervisor: HypervisorKind,
+    pub accelerator: AcceleratorChoice,
+    /// Most spare machines of each host.
+    pub spares: usize,
     pub host_cpu_milli: u64,
     pub host_memory_mib: u64,
     pub registries: RegistryOptions,
@@ -167,7 +170,7 @@ fn node(state: &Path, cell: &CellFile, process: &Process, choices: &Choices) -> 
         qemu_storage_daemon: "qemu-storage-daemon".into(),
         mkfs: "mkfs.ext4".into(),
         hypervisor: choices.hypervisor,
-        accelerator: AcceleratorChoice::default(),
+        accelerator: choices.accelerator,
         deadlines: DeadlineOptions::default(),
         capacity: CapacityOptions {
             cpu_milli: Some(choices.host_cpu_milli),
@@ -187,9 +190,10 @@ fn node(state: &Path, cell: &CellFile, process: &Process, choices: &Choices) -> 
         cgroup_parent: "/".into(),
         // All hosts are this machine, need each template only once, and share its memory.
         clones: CloneOptions {
-            most: 8,
+            enabled: true,
+            idle: CloneOptions::default().idle.min(choices.spares),
+            most: choices.spares,
             templates_directory: Some(state.join("templates")),
-            ..CloneOptions::default()
         },
         limits: Limits::default(),
         registries: choices.registries.clone(),

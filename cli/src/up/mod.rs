@@ -273,6 +273,8 @@ async fn start(run: &mut Run, arguments: &UpArguments, progress: &mut Progress) 
         clusters: arguments.clusters(),
         assets: arguments.assets()?,
         hypervisor: arguments.hypervisor.into(),
+        accelerator: arguments.accelerator.into(),
+        spares: arguments.spares.into(),
         host_cpu_milli: share.cpu_milli,
         host_memory_mib: share.memory_mib,
         registries: arguments.registries(),
