@@ -280,7 +280,7 @@ fn the_client_crate_speaks_all_of_it_and_skips_a_dead_scheduler() {
     use berth_client::{Client, ClientError, ListQuery, WriteOptions};
     with_cell(2, |cell| async move {
         cell.load_busybox().await;
-        let dead = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+        let dead = crate::cell::free_address();
         let servers = [format!("http://{dead}"), format!("http://{}", cell.api)];
         let client = Client::new(&servers, None).unwrap();
         assert_eq!(client.cell().await.unwrap().replica.role, "leader");

@@ -23,13 +23,25 @@ use berth_model::{
     Bytes, ContainerId, DatastoreId, EndpointId, Epoch, Fact, Generation, Meta, Timestamp, Volume,
     VolumeId, VolumeMount, VolumePlace, VolumeState,
 };
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 use tempfile::TempDir;
+use tokio::net::TcpSocket;
 use tokio::sync::{mpsc, watch};
 
 pub const DEADLINE: Duration = Duration::from_secs(20);
+
+/// A port of loopback that no other test is given while the socket lives. It refuses connections until
+/// somebody listens there.
+pub fn reserved_port() -> (TcpSocket, SocketAddr) {
+    let socket = TcpSocket::new_v4().unwrap();
+    socket.set_reuseaddr(true).unwrap();
+    socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    let address = socket.local_addr().unwrap();
+    (socket, address)
+}
 
 /// What outlives a node process.
 pub struct Machine {

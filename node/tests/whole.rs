@@ -91,7 +91,8 @@ impl Cell {
         };
         let cell = CellId::from_bytes([9; 16]);
         let incarnation = Incarnation(0);
-        let welcome = FromScheduler::Welcome { cell, incarnation, silent_after_ms: 5000 };
+        // Nobody answers heartbeats here.
+        let welcome = FromScheduler::Welcome { cell, incarnation, silent_after_ms: 600_000 };
         link.send(&welcome).await.unwrap();
         (link, *facts)
     }
@@ -207,8 +208,11 @@ async fn metrics_of(address: SocketAddr) -> String {
 #[actix_rt::test]
 async fn a_node_registers_obeys_reports_and_serves() {
     let cell = Cell::new().await;
-    // Found free a moment ago; the node says so if it is taken meanwhile.
-    let metrics = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
+    // Keeps other tests from the port, and lets the node listen there.
+    let reserved = tokio::net::TcpSocket::new_v4().unwrap();
+    reserved.set_reuseaddr(true).unwrap();
+    reserved.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    let metrics = reserved.local_addr().unwrap();
     let (stop, stopped) = oneshot::channel::<()>();
     let shutdown = async {
         // A dropped sender ends the node as well.

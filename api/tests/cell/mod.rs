@@ -227,7 +227,11 @@ pub fn identity(authority: &Authority, dir: &tempfile::TempDir, role: Role, id: 
     Tls::load(&files).unwrap()
 }
 
-/// A free port on loopback; taken again at once by whoever asked.
+/// A loopback address of this process alone: outgoing connections never take its ports.
 pub fn free_address() -> SocketAddr {
-    std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap()
+    use std::sync::atomic::{AtomicU16, Ordering};
+    static NEXT: AtomicU16 = AtomicU16::new(7001);
+    let [_, high, middle, low] = std::process::id().to_be_bytes();
+    let port = NEXT.fetch_add(1, Ordering::Relaxed);
+    SocketAddr::from(([127, 192 | (high & 63), middle, low], port))
 }

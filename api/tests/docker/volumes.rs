@@ -359,7 +359,11 @@ fn a_container_s_own_volumes_go_with_it_and_their_disks_after_them() {
         let deleted = cell.nodes[0].played.deleted.lock().unwrap().len();
         assert_eq!(deleted, 3);
 
-        let usage = cell.get("/volumes/kept").await.json()["UsageData"].take();
+        // A node that takes more than a second is not waited for.
+        let mut usage = serde_json::Value::Null;
+        while usage.is_null() {
+            usage = cell.get("/volumes/kept").await.json()["UsageData"].take();
+        }
         assert_eq!(usage, json!({"Size": 2 << 20, "RefCount": 0}));
         cell.nodes[0].kill();
         let untold = cell.get("/volumes/kept").await;

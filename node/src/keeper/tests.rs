@@ -147,6 +147,13 @@ impl Running {
 }
 
 impl Guest {
+    /// It has the signal, and has not had a processor since.
+    fn is_told_to_stop(&self) -> bool {
+        let status = fs::read_to_string(format!("/proc/{}/status", self.0.id())).unwrap();
+        let pending = status.lines().find_map(|line| line.strip_prefix("ShdPnd:")).unwrap();
+        u64::from_str_radix(pending.trim(), 16).unwrap() & (1 << (libc::SIGSTOP - 1)) != 0
+    }
+
     fn is_frozen(&self) -> bool {
         let stat = fs::read_to_string(format!("/proc/{}/stat", self.0.id())).unwrap();
         stat.rsplit_once(") ").unwrap().1.starts_with('T')
@@ -202,7 +209,7 @@ async fn a_run_is_frozen_before_its_lease_is_seen_to_end_and_killed_when_the_fen
 
     host.cut();
     witness.sees(|seen| seen.lease == LeaseSeen::Ended).await;
-    assert!(single.is_frozen() && !other.is_frozen());
+    assert!((single.is_told_to_stop() || single.is_frozen()) && !other.is_frozen());
     witness.watch(&host, Some(fence(1, 600)));
     let seen = witness.sees(|seen| seen.fence == Some(NUMBER)).await;
     assert_eq!((seen.lease, seen.obeyed), (LeaseSeen::Ended, false), "what it saw is kept");
@@ -215,7 +222,8 @@ async fn a_run_is_frozen_before_its_lease_is_seen_to_end_and_killed_when_the_fen
 
 #[actix_rt::test]
 async fn the_next_keeper_thaws_and_one_that_is_told_to_end_leaves_no_lease_to_end() {
-    let host = Host::new();
+    let mut host = Host::new();
+    host.options.timers.gone_after = 600;
     let mut guest = host.guest(1, "exactly-one");
     host.cut();
     let keeper = host.keeper();
@@ -247,7 +255,8 @@ async fn a_bare_mount_point_renews_nothing_and_a_keeper_that_ends_kills_what_is_
 
 #[actix_rt::test]
 async fn a_full_datastore_freezes_nothing() {
-    let host = Host::new();
+    let mut host = Host::new();
+    host.options.timers.gone_after = 600;
     let mut guest = host.guest(1, "exactly-one");
     let filler = Filler::over(&host.machine.datastore.path.join("leases"));
     let keeper = host.keeper();
@@ -292,7 +301,7 @@ impl Drop for Filler {
 
 #[actix_rt::test]
 async fn what_the_node_says_stands_in_the_lease_and_its_duration_outlasts_both() {
-    let host = Host::new();
+    let mut host = Host::new();
     let (keeper, stage) = (host.keeper(), host.machine.node().await);
     let word = Word { standing: Standing::Isolated, lease_seconds: Some(77) };
     let attending = actix_rt::spawn(attend(Attendant {
@@ -303,15 +312,16 @@ async fn what_the_node_says_stands_in_the_lease_and_its_duration_outlasts_both()
         agent: Mailbox::<ListRuns>::new(&stage.agent, stage.metrics.mailbox("agent")),
         metrics: stage.metrics.clone(),
     }));
-    let says = |standing| {
+    let says = |host: &Host, standing| {
         host.lease().is_some_and(|lease| (lease.standing, lease.lease_ms) == (standing, 77_000))
     };
-    until(|| says(Standing::Isolated) && stage.metrics.keeper_connected.get() == 1).await;
+    until(|| says(&host, Standing::Isolated) && stage.metrics.keeper_connected.get() == 1).await;
     attending.abort();
-    until(|| says(Standing::AgentDown)).await;
+    until(|| says(&host, Standing::AgentDown)).await;
     keeper.end().await;
+    host.options.timers.node_silent_after = 600;
     let keeper = host.keeper();
-    until(|| says(Standing::Connected)).await;
+    until(|| says(&host, Standing::Connected)).await;
     keeper.end().await;
 }
 

@@ -2,6 +2,7 @@
 //! for a token, knows ranges, and breaks a download off once.
 
 use super::{Purpose, Registries, RegistryOptions};
+use actix_web::http::KeepAlive;
 use actix_web::http::StatusCode;
 use actix_web::http::header::{CONTENT_RANGE, CONTENT_TYPE, LOCATION, RANGE, WWW_AUTHENTICATE};
 use actix_web::{App, HttpRequest, HttpResponse, HttpServer, body, web};
@@ -36,6 +37,7 @@ pub struct Played {
     pub content: Arc<Mutex<Content>>,
     pub address: String,
     server: actix_web::dev::ServerHandle,
+    _reserved: tokio::net::TcpSocket,
 }
 
 impl Played {
@@ -47,16 +49,18 @@ impl Played {
         let content: Arc<Mutex<Content>> = Arc::default();
         let data = web::Data::from(content.clone());
         let app = move || App::new().app_data(data.clone()).default_service(web::to(serve));
-        let server = HttpServer::new(app).workers(1);
+        // A connection that is kept would go on answering for a moment after `stop`.
+        let server = HttpServer::new(app).workers(1).keep_alive(KeepAlive::Disabled);
+        let (_reserved, at) = crate::stage::reserved_port();
         let server = match tls {
-            None => server.bind("127.0.0.1:0").unwrap(),
-            Some(tls) => server.bind_rustls_0_23("127.0.0.1:0", tls).unwrap(),
+            None => server.bind(at).unwrap(),
+            Some(tls) => server.bind_rustls_0_23(at, tls).unwrap(),
         };
         let address = server.addrs()[0].to_string();
         let server = server.disable_signals().run();
         let handle = server.handle();
         actix_rt::spawn(server);
-        Played { content, address, server: handle }
+        Played { content, address, server: handle, _reserved }
     }
 
     pub fn repository(&self, path: &str) -> Repository {
@@ -76,7 +80,7 @@ impl Played {
         self.content.lock().unwrap().asked.iter().filter(|asked| asked.contains(part)).count()
     }
 
-    pub async fn stop(self) {
+    pub async fn stop(&self) {
         self.server.stop(false).await;
     }
 }

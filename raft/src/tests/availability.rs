@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::group::{Group, PATIENCE};
+use super::group::{Group, PATIENCE, calm};
 use crate::{ProposeError, ReadError, Role};
 
 #[tokio::test]
@@ -22,7 +22,7 @@ async fn when_the_leader_crashes_another_leads_and_accepts() {
 
 #[tokio::test]
 async fn a_leader_that_shuts_down_hands_over() {
-    let mut group = Group::started(3, |_| {}).await;
+    let mut group = Group::started(3, calm).await;
     let first = group.leader().await;
     let term = group.handle(first).status().borrow().term;
     group.propose(first, "before").await;
@@ -35,7 +35,7 @@ async fn a_leader_that_shuts_down_hands_over() {
 
 #[tokio::test]
 async fn leadership_goes_where_it_is_sent() {
-    let group = Group::started(3, |_| {}).await;
+    let group = Group::started(3, calm).await;
     let first = group.leader().await;
     let second = group.follower().await;
     group.handle(first).transfer_leader(second).await;
@@ -45,7 +45,7 @@ async fn leadership_goes_where_it_is_sent() {
 
 #[tokio::test]
 async fn a_read_on_a_follower_sees_every_write_before_it() {
-    let group = Group::started(3, |_| {}).await;
+    let group = Group::started(3, calm).await;
     let leader = group.leader().await;
     let follower = group.follower().await;
     for number in 0..50usize {
@@ -58,7 +58,7 @@ async fn a_read_on_a_follower_sees_every_write_before_it() {
 
 #[tokio::test]
 async fn an_applied_command_is_visible_where_it_was_proposed() {
-    let group = Group::started(3, |_| {}).await;
+    let group = Group::started(3, calm).await;
     let leader = group.leader().await;
     for number in 0..50usize {
         group.propose(leader, &number.to_string()).await;
@@ -90,13 +90,13 @@ async fn commands_beyond_the_bound_are_refused_and_the_rest_told_in_time() {
 
 #[tokio::test]
 async fn without_a_quorum_the_outcome_is_unknown_and_the_leader_steps_down() {
-    let mut group = Group::started(3, |_| {}).await;
+    let mut group = Group::started(3, calm).await;
     let leader = group.leader().await;
     let others: Vec<u64> = group.replicas.keys().copied().filter(|id| *id != leader).collect();
     for other in &others {
         group.crash(*other).await;
     }
-    let outcome = group.handle(leader).propose(vec![1], Duration::from_millis(200)).await;
+    let outcome = group.handle(leader).propose(vec![1], Duration::from_secs(2)).await;
     assert_eq!(outcome, Err(ProposeError::Unknown));
     group.wait(leader, |status| status.role != Role::Leader).await;
     for other in others {

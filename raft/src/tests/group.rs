@@ -18,6 +18,12 @@ use crate::{Options, Replica, ReplicaHandle, ReplicaId, StartError, StateMachine
 
 pub(super) const PATIENCE: Duration = Duration::from_secs(20);
 
+/// For a test in which nobody is to be elected because a thread of the leader was held up: that takes two
+/// seconds then, and not a third of one.
+pub(super) fn calm(options: &mut Options) {
+    options.election_ticks = 100;
+}
+
 /// What a machine lets the test see.
 #[derive(Default)]
 pub(super) struct Seen {
@@ -269,5 +275,5 @@ fn free_address() -> SocketAddr {
     static NEXT: AtomicU16 = AtomicU16::new(7001);
     let [_, high, middle, low] = std::process::id().to_be_bytes();
     let port = NEXT.fetch_add(1, Ordering::Relaxed);
-    SocketAddr::from((Ipv4Addr::new(127, 64 | (high & 63), middle, low.max(2)), port))
+    SocketAddr::from((Ipv4Addr::new(127, 64 | (high & 63), middle, low), port))
 }

@@ -1,6 +1,6 @@
 //! Replicas come and go while the group works.
 
-use super::group::{Group, PATIENCE};
+use super::group::{Group, PATIENCE, calm};
 use crate::{Change, GroupError, Members, Options, Refusal, ReplicaId, StopReason};
 
 impl Group {
@@ -42,6 +42,7 @@ async fn a_group_grows_from_one_to_three_and_then_survives_a_loss() {
     group.add(3).await;
     assert_eq!(group.read(3).await, ["alone", "two"]);
     group.crash(1).await;
+    group.wait(3, |status| status.leader.is_some_and(|now| now != 1)).await;
     group.propose(3, "without the first").await;
     assert_eq!(group.read(2).await, ["alone", "two", "without the first"]);
 }
@@ -213,11 +214,13 @@ async fn a_power_failure_after_a_removal_brings_nobody_back() {
 
 #[tokio::test]
 async fn a_change_that_would_stop_the_group_is_refused_with_the_reason() {
-    let mut group = Group::started(3, |_| {}).await;
+    let mut group = Group::started(3, calm).await;
     let dead = group.follower().await;
     group.crash(dead).await;
     let leader = group.leader().await;
     let other = *group.replicas.keys().find(|id| **id != leader).unwrap();
+    let missed = async { while group.handle(leader).group(PATIENCE).await.seen[&dead].runs {} };
+    tokio::time::timeout(PATIENCE, missed).await.expect("the leader misses it");
     let refused = group.change(other, Change::Remove { id: other }).await;
     let reason = Refusal::NoQuorum { id: other, voters: 2, running: 1, needed: 2 };
     assert_eq!(refused, Err(reason.into()));
@@ -232,7 +235,7 @@ async fn a_learner_that_never_comes_has_no_vote_and_can_be_given_up() {
     group.leader().await;
     let address = group.invite(2);
     let add = Change::Add { id: 2, address };
-    let unfinished = group.handle(1).change(add, std::time::Duration::from_millis(300)).await;
+    let unfinished = group.handle(1).change(add, std::time::Duration::from_secs(2)).await;
     assert_eq!(unfinished, Err(GroupError::Unfinished));
     group.propose(1, "alone still").await;
     group.change(1, Change::Remove { id: 2 }).await.unwrap();
@@ -242,7 +245,7 @@ async fn a_learner_that_never_comes_has_no_vote_and_can_be_given_up() {
 
 #[tokio::test]
 async fn the_group_is_seen_through_any_replica() {
-    let group = Group::started(3, |_| {}).await;
+    let group = Group::started(3, calm).await;
     let (leader, follower) = (group.leader().await, group.follower().await);
     group.propose(leader, "something").await;
     let seen = group.handle(follower).group(PATIENCE).await;

@@ -209,7 +209,7 @@ async fn a_snapshot_that_was_lost_on_its_way_is_sent_again() {
     let mut group = Group::started(3, |options| {
         options.snapshot_every = 20;
         options.snapshot_trailing = 2;
-        options.snapshot_bytes_per_second = 1 << 20;
+        options.snapshot_bytes_per_second = 400_000;
     })
     .await;
     let late = group.follower().await;

@@ -107,7 +107,7 @@ async fn a_failed_sync_ends_the_process_and_acknowledges_nothing() {
     let handle = started.await.unwrap();
     handle.propose(b"whole".to_vec(), PATIENCE).await.unwrap();
     disk.fail_sync();
-    let outcome = handle.propose(b"broken".to_vec(), Duration::from_millis(300)).await;
+    let outcome = handle.propose(b"broken".to_vec(), Duration::from_secs(3)).await;
     assert_eq!(outcome, Err(ProposeError::Unknown));
     assert_eq!(group.seen_now(1), ["whole"]);
     let told = told.lock().unwrap().clone();

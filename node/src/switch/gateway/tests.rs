@@ -300,8 +300,7 @@ async fn sixteen_mebibytes_go_there_and_back() {
 
 #[actix_rt::test]
 async fn a_call_that_is_refused_is_refused() {
-    let (listener, address) = server().await;
-    drop(listener);
+    let (_reserved, address) = crate::stage::reserved_port();
     let mut guest = Guest::alone();
     guest.call(address);
     guest.until(|socket| (socket.state() == State::Closed).then_some(())).await;

@@ -222,7 +222,7 @@ fn a_name_is_found_among_many_and_a_new_state_is_heard_of() {
 
 #[actix_rt::test]
 async fn whoever_is_only_on_internal_networks_asks_nobody_outside() {
-    let (server, names, _resolv_conf) = outside("127.0.0.1").await;
+    let (server, names, _resolv_conf) = outside("127.0.0.1", crate::stage::DEADLINE).await;
     let (code, _) = ask(&names, "internal", "example.com.", RecordType::A).await;
     assert_eq!(code, ResponseCode::ServFail);
     let heard = server.into_std().unwrap().recv(&mut [0; 512]);
@@ -304,13 +304,16 @@ fn a_link_by_name_leads_to_whoever_has_the_name_on_that_network_now() {
 }
 
 /// A server at 127.0.0.1, and names that ask `servers` on its port.
-async fn outside(servers: &str) -> (UdpSocket, Arc<Names>, tempfile::NamedTempFile) {
+async fn outside(
+    servers: &str,
+    patience: Duration,
+) -> (UdpSocket, Arc<Names>, tempfile::NamedTempFile) {
     let server = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     let port = server.local_addr().unwrap().port();
     let file = tempfile::NamedTempFile::new().unwrap();
     let lines: String = servers.split(' ').map(|server| format!("nameserver {server}\n")).collect();
     std::fs::write(file.path(), lines).unwrap();
-    let names = Names::asking(Outside::new(file.path().into(), port, Duration::from_secs(1)));
+    let names = Names::asking(Outside::new(file.path().into(), port, patience));
     (server, names, file)
 }
 
@@ -326,7 +329,7 @@ async fn asked(server: &UdpSocket) -> (std::net::SocketAddr, Message) {
 
 #[actix_rt::test]
 async fn answers_to_other_questions_are_passed_over_and_the_right_one_is_kept() {
-    let (server, names, _resolv_conf) = outside("127.0.0.1").await;
+    let (server, names, _resolv_conf) = outside("127.0.0.1", crate::stage::DEADLINE).await;
     let lying = actix_rt::spawn(async move {
         let (from, right) = asked(&server).await;
         let mut other_number = right.clone();
@@ -356,23 +359,31 @@ async fn answers_to_other_questions_are_passed_over_and_the_right_one_is_kept() 
 
 #[actix_rt::test]
 async fn a_silent_server_is_passed_over() {
-    let (server, names, _resolv_conf) = outside("127.0.0.2 127.0.0.1").await;
+    let (server, names, _resolv_conf) =
+        outside("127.0.0.2 127.0.0.1", Duration::from_secs(2)).await;
     let port = server.local_addr().unwrap().port();
     let _silent = UdpSocket::bind(("127.0.0.2", port)).await.unwrap();
     let answering = actix_rt::spawn(async move {
-        let (from, answer) = asked(&server).await;
-        server.send_to(&answer.to_vec().unwrap(), from).await.unwrap();
+        loop {
+            let (from, answer) = asked(&server).await;
+            server.send_to(&answer.to_vec().unwrap(), from).await.unwrap();
+        }
     });
     let (code, found) = ask(&names, "front", "example.com.", RecordType::A).await;
     assert_eq!((code, &found[..]), (ResponseCode::NoError, &["192.0.2.80".to_owned()][..]));
-    answering.await.unwrap();
+    answering.abort();
 }
 
 #[actix_rt::test]
 async fn a_cut_answer_is_asked_for_again_by_tcp() {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-    let (server, names, _resolv_conf) = outside("127.0.0.1").await;
-    let listener = tokio::net::TcpListener::bind(server.local_addr().unwrap()).await.unwrap();
+    let (server, names, _resolv_conf, listener) = loop {
+        // A port that is free for UDP may be another test's for TCP.
+        let (server, names, file) = outside("127.0.0.1", crate::stage::DEADLINE).await;
+        if let Ok(listener) = tokio::net::TcpListener::bind(server.local_addr().unwrap()).await {
+            break (server, names, file, listener);
+        }
+    };
     let answering = actix_rt::spawn(async move {
         let (from, answer) = asked(&server).await;
         server.send_to(&answer.truncate().to_vec().unwrap(), from).await.unwrap();

@@ -85,6 +85,10 @@ impl TestCell {
         let directory = self.directory.path().join(format!("replica-{id}"));
         let mut raft = berth_raft::Options::new(id, self.peers.clone(), self.peers[&id], directory);
         raft.tick = Duration::from_millis(20);
+        if self.peers.len() > 1 {
+            // A leader stays one though a thread of it is held up for a second.
+            raft.election_ticks = 75;
+        }
         raft.log_file_bytes = 1 << 20;
         raft.log_purge_bytes = 4 << 20;
         raft.log_prefill_bytes = 0;
@@ -252,5 +256,5 @@ fn free_address() -> SocketAddr {
     static NEXT: AtomicU16 = AtomicU16::new(7001);
     let [_, high, middle, low] = std::process::id().to_be_bytes();
     let port = NEXT.fetch_add(1, Ordering::Relaxed);
-    SocketAddr::from((Ipv4Addr::new(127, 128 | (high & 63), middle, low.max(2)), port))
+    SocketAddr::from((Ipv4Addr::new(127, 128 | (high & 63), middle, low), port))
 }

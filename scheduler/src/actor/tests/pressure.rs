@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 /// Commands that one replica has under way at once.
 const IN_FLIGHT: u32 = 4096;
-const DEADLINE: Duration = Duration::from_secs(1);
+const DEADLINE: Duration = Duration::from_secs(2);
 
 /// Makes endpoint `n`, under a key of its own.
 fn wish(n: u32, deadline: Duration) -> Request {

@@ -69,6 +69,7 @@ impl Host {
 struct Cell {
     hosts: [Host; 2],
     port: u16,
+    _reserved: tokio::net::TcpSocket,
     guest: Guest,
 }
 
@@ -77,8 +78,8 @@ impl Cell {
         let (sender, packets) = mpsc::unbounded_channel();
         let hosts = [Host::start(sender.clone()).await, Host::start(sender).await];
         let guest = Guest::new(Arc::clone(&hosts[0].gateway), packets);
-        let port = server().await.1.port();
-        let cell = Cell { hosts, port, guest };
+        let (_reserved, port) = super::ports::free_port();
+        let cell = Cell { hosts, port, _reserved, guest };
         cell.place(0);
         cell
     }

@@ -23,9 +23,10 @@ fn target() -> PortTarget {
     }
 }
 
-/// A port of loopback that was free just now.
-async fn free_port() -> u16 {
-    server().await.1.port()
+/// A port of loopback that stays free for this test while the socket lives.
+pub(super) fn free_port() -> (tokio::net::TcpSocket, u16) {
+    let (reserved, address) = crate::stage::reserved_port();
+    (reserved, address.port())
 }
 
 async fn connect(port: u16) -> TcpStream {
@@ -74,14 +75,14 @@ async fn check(guest: &mut Guest, port: u16) {
 
 #[actix_rt::test]
 async fn a_port_leads_to_the_guest() {
-    let port = free_port().await;
+    let (_reserved, port) = free_port();
     let (gateway, packets) = gateway(published(state(), Protocol::Tcp, port), host(1));
     check(&mut Guest::new(gateway, packets), port).await;
 }
 
 #[actix_rt::test]
 async fn a_port_is_served_by_another_host() {
-    let port = free_port().await;
+    let (_reserved, port) = free_port();
     let (own, mut to_others) = gateway(state(), host(1));
     let mut elsewhere = published(NetworkState::default(), Protocol::Tcp, port);
     elsewhere.way_out = true;
@@ -121,8 +122,8 @@ async fn a_port_that_is_taken_is_served_once_it_is_free() {
 
 #[actix_rt::test]
 async fn a_port_that_the_host_needs_is_served_for_nobody() {
-    let servers = [server().await, server().await, server().await];
-    let [configured, told, free] = servers.map(|(_, address)| address.port());
+    let reserved = [free_port(), free_port(), free_port()];
+    let [configured, told, free] = reserved.each_ref().map(|(_, port)| *port);
     let ports = [configured, told, free];
     let state =
         ports.into_iter().fold(state(), |state, port| published(state, Protocol::Tcp, port));
@@ -140,8 +141,8 @@ async fn a_port_that_the_host_needs_is_served_for_nobody() {
 
 #[actix_rt::test]
 async fn a_port_that_another_host_serves_alone_stays_free() {
-    let servers = [server().await, server().await];
-    let [alone, every] = servers.map(|(_, address)| address.port());
+    let reserved = [free_port(), free_port()];
+    let [alone, every] = reserved.each_ref().map(|(_, port)| *port);
     let mut state = published(state(), Protocol::Tcp, every);
     let port = HostPort { protocol: Protocol::Tcp, port: alone, address: Ipv4Addr::LOCALHOST };
     state.directory.ports.insert(port, PortTarget { alone: true, ..target() });
@@ -174,7 +175,7 @@ async fn a_far_end_that_is_silent_is_asked_whether_it_is_there() {
     let called = peer.local_addr().unwrap();
     guest.until(|_| is_asked(called).then_some(())).await;
 
-    let port = free_port().await;
+    let (_reserved, port) = free_port();
     let (gateway, packets) = gateway(published(state(), Protocol::Tcp, port), host(1));
     let mut guest = Guest::new(gateway, packets);
     guest.listen(80);
