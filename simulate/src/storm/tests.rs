@@ -10,6 +10,9 @@ use std::time::Duration;
 pub(super) const STEPS: u64 = 10_000;
 /// A bug that is not found in so many storms counts as not found.
 const SEEDS_MAX: u64 = 1_000;
+/// Bugs that take minutes to find, and the seed that did it last, which is tried first. Once storms have changed
+/// it finds nothing, and the search prints the one that belongs here.
+const RARE: [(Bug, u64); 2] = [(Bug::OlderObeyed, 358), (Bug::PromiseForgotten, 31)];
 
 fn storm(seed: u64) -> Report {
     run_group(Options { seed, steps: STEPS }, Trace::default()).unwrap()
@@ -148,17 +151,24 @@ fn cells_come_through_every_storm() {
     assert!(seeds >= 4, "storms take too long to mean anything");
 }
 
+fn first_failure(seeds: std::ops::Range<u64>) -> Option<Report> {
+    let mut found = None;
+    run_many_of(run_group, seeds, STEPS, |report| {
+        found = Some(report).filter(|report| report.verdict == Verdict::Fail);
+        found.is_none()
+    })
+    .unwrap();
+    found
+}
+
 #[test]
 fn every_planted_bug_is_found() {
     let mut missed = Vec::new();
     for bug in Bug::ALL {
         planted::plant(Some(bug));
-        let mut found = None;
-        run_many_of(run_group, 1..SEEDS_MAX + 1, STEPS, |report| {
-            found = Some(report).filter(|report| report.verdict == Verdict::Fail);
-            found.is_none()
-        })
-        .unwrap();
+        let known = RARE.iter().find(|(rare, _)| *rare == bug);
+        let found = known.and_then(|(_, seed)| first_failure(*seed..seed + 1));
+        let found = found.or_else(|| first_failure(1..SEEDS_MAX + 1));
         planted::plant(None);
         match found {
             Some(Report { seed, reason, .. }) => {
