@@ -23,6 +23,9 @@ pub fn mark(state: &Path) -> File {
 /// Takes down the abandoned cells whose state directories are in `folder`. Their state stays, for whoever
 /// wants to know what happened.
 pub fn take_down(folder: &Path) {
+    // One test at a time: two `berth down` of one cell would take each other for its `berth up`.
+    let turn = File::open(folder).expect("the folder of state directories");
+    turn.lock().expect("a folder can be locked");
     for state in list(folder) {
         let mut down = Command::new(from_environment("BERTH_BIN"));
         down.arg("down").arg("--state").arg(&state).stdin(Stdio::null());

@@ -9,10 +9,20 @@ use std::time::Duration;
 use serde_json::Value;
 
 use crate::docker::Docker;
-use crate::{abandoned, from_environment, wait};
+use crate::{abandoned, from_environment, is_long, wait};
 
 /// Of each log, for a test that failed.
 const LAST_COMPLAINTS: usize = 8;
+
+/// In the ordinary run, unless a test says otherwise. The usual eight a host take a cell half a minute of a
+/// processor, and most of them are never used.
+const FEW_SPARES: [&str; 2] = ["--spares", "1"];
+
+/// For `berth up`, in a test with few starts: in the ordinary run its machines boot, for a template pays only
+/// from some five starts on.
+pub fn few_starts() -> &'static [&'static str] {
+    if is_long() { &[] } else { &["--spares", "0"] }
+}
 
 pub struct Cell {
     pub state: tempfile::TempDir,
@@ -56,9 +66,12 @@ impl Cell {
     fn begin(
         name: &str,
         port_base: u16,
-        arguments: Vec<String>,
+        mut arguments: Vec<String>,
         prepare: impl FnOnce(&Path),
     ) -> Cell {
+        if !is_long() && !arguments.iter().any(|argument| argument == "--spares") {
+            arguments.extend(FEW_SPARES.map(str::to_owned));
+        }
         abandoned::take_down(&std::env::temp_dir());
         let state = tempfile::Builder::new().prefix("berth-").tempdir().expect("a state directory");
         prepare(state.path());
@@ -209,13 +222,10 @@ impl Cell {
         for host in description["hosts"].as_array().expect("a list of hosts") {
             let run = PathBuf::from(host["run"].as_str().expect("a path"));
             let spares = run.join("spares");
-            let mut files = files_named(&run, "hypervisor.pid");
-            files.retain(|file| file.starts_with(&spares) == spare);
-            for file in files {
-                let text = std::fs::read_to_string(&file).unwrap_or_default();
-                let pid = text.lines().nth(1).and_then(|line| line.trim().parse().ok());
-                found.extend(pid.filter(|pid| alive(*pid)));
-            }
+            let all = hypervisors_below(&run).into_iter();
+            found.extend(
+                all.filter(|(file, _)| file.starts_with(&spares) == spare).map(|(_, pid)| pid),
+            );
         }
         found
     }
@@ -323,10 +333,19 @@ fn alive(pid: u32) -> bool {
         .is_ok_and(|stat| !stat.rsplit(") ").next().unwrap_or_default().starts_with('Z'))
 }
 
-fn files_named(folder: &Path, name: &str) -> Vec<PathBuf> {
-    let mut files = files_below(folder);
-    files.retain(|file| file.file_name().is_some_and(|n| n == name));
-    files
+/// The hypervisors that run of a host with this run directory, each with the file that names it.
+pub(crate) fn hypervisors_below(run: &Path) -> Vec<(PathBuf, u32)> {
+    let files = files_below(run).into_iter().filter(|file| file.ends_with("hypervisor.pid"));
+    let named = files.filter_map(|file| {
+        let pid = std::fs::read_to_string(&file).ok()?.lines().nth(1)?.trim().parse().ok()?;
+        Some((file, pid))
+    });
+    // A file outlives its process, whose pid may be another's by now, also of another cell's hypervisor.
+    // A zombie has no output.
+    let writes_there = |pid: u32| {
+        std::fs::read_link(format!("/proc/{pid}/fd/2")).is_ok_and(|log| log.starts_with(run))
+    };
+    named.filter(|(_, pid)| writes_there(*pid)).collect()
 }
 
 /// All files below `folder`; what vanishes while it is read is left out.

@@ -4,11 +4,14 @@
 use std::time::Duration;
 
 use crate::docker::Docker;
-use crate::wait;
+use crate::{by_length, wait};
 
 /// Whether each transaction of the load is there as a whole.
 const WHOLE: &str = "select (select sum(delta) from pgbench_history) = (select sum(abalance) from \
                      pgbench_accounts)";
+/// Those on the search path are a script in Perl, which takes a translated guest seconds to begin.
+const PSQL: &str = "/usr/lib/postgresql/15/bin/psql";
+const PGBENCH: &str = "/usr/lib/postgresql/15/bin/pgbench";
 const CHECK: &str = "/usr/lib/postgresql/15/bin/pg_amcheck";
 
 /// Answers once it serves.
@@ -20,7 +23,7 @@ pub fn run_database(docker: &Docker, name: &str, volume: &str) {
 
 /// Waits until the database answers. The question is put again where it did not, so it is to bear that.
 pub fn ask(docker: &Docker, name: &str, question: &str) -> String {
-    let psql = ["exec", "-u", "postgres", name, "psql", "-qAt", "-c", question];
+    let psql = ["exec", "-u", "postgres", name, PSQL, "-qAt", "-c", question];
     wait::until(Duration::from_secs(600), "the database answers", || {
         let outcome = docker.run(&psql);
         if outcome.code == Some(0) {
@@ -33,13 +36,13 @@ pub fn ask(docker: &Docker, name: &str, question: &str) -> String {
 
 /// Makes the tables of the load.
 pub fn make_tables(docker: &Docker, name: &str) {
-    docker.ok(&["exec", "-u", "postgres", name, "pgbench", "-i", "-q"]);
+    docker.ok(&["exec", "-u", "postgres", name, PGBENCH, "-i", "-q"]);
 }
 
 /// Four clients change the tables, until the container ends.
 pub fn put_under_load(docker: &Docker, name: &str) {
     // `-n`: else it begins by emptying the history.
-    let load = ["pgbench", "-n", "-c", "4", "-T", "100000"];
+    let load = [PGBENCH, "-n", "-c", "4", "-T", "100000"];
     docker.ok(&[&["exec", "-d", "-u", "postgres", name][..], &load].concat());
 }
 
@@ -66,6 +69,8 @@ pub fn check_transactions(docker: &Docker, name: &str) {
 /// # Panics
 /// If a table or an index is damaged.
 pub fn check_files(docker: &Docker, name: &str) {
-    let deeply = ["--all", "--install-missing", "--heapallindexed", "--parent-check"];
+    // The two others are templates, which nobody writes to.
+    let which = by_length("--database=postgres", "--all");
+    let deeply = [which, "--install-missing", "--heapallindexed", "--parent-check"];
     docker.ok(&[&["exec", "-u", "postgres", name, CHECK][..], &deeply].concat());
 }

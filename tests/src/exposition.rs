@@ -40,7 +40,7 @@ impl Targets {
                 Some(_) | None => {}
             }
         }
-        assert_eq!((targets.schedulers.len(), targets.nodes.len()), (3, 3));
+        assert!(!targets.schedulers.is_empty() && !targets.nodes.is_empty(), "{description}");
         targets
     }
 

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use rustix::io::Errno;
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::cell::{Cell, files_below};
+use crate::cell::{Cell, hypervisors_below};
 use crate::islands::ip;
 
 #[derive(Clone, Debug)]
@@ -43,7 +43,8 @@ impl Host {
         for kind in ["node", "keeper", "switch"] {
             self.signal_process(cell, kind, signal);
         }
-        self.hypervisors().into_iter().for_each(|pid| send(pid, signal));
+        // Those of spare machines too.
+        hypervisors_below(&self.run).into_iter().for_each(|(_, pid)| send(pid, signal));
     }
 
     /// To its `node`, `keeper` or `switch` alone.
@@ -73,20 +74,6 @@ impl Host {
         let description = cell.description();
         let mut all = description["processes"].as_array().expect("a list of processes").iter();
         all.find(|one| one["kind"] == kind && one["number"] == self.number).expect("one").clone()
-    }
-
-    /// Those of spare machines too.
-    fn hypervisors(&self) -> Vec<u32> {
-        let files = files_below(&self.run).into_iter();
-        let pids = files.filter(|file| file.ends_with("hypervisor.pid")).filter_map(|file| {
-            std::fs::read_to_string(file).ok()?.lines().nth(1)?.trim().parse().ok()
-        });
-        // A file outlives its process, whose pid may be another's by now.
-        let is_qemu = |pid: &u32| {
-            let line = std::fs::read_to_string(format!("/proc/{pid}/cmdline"));
-            line.is_ok_and(|line| line.contains("qemu-system"))
-        };
-        pids.filter(is_qemu).collect()
     }
 }
 

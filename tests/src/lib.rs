@@ -23,6 +23,16 @@ pub mod storage;
 pub mod tmpfs;
 pub mod wait;
 
+/// Whether this is a run of `cargo xtask test --long`, which has the full counts.
+pub fn is_long() -> bool {
+    std::env::var_os("BERTH_LONG").is_some()
+}
+
+/// `ordinary`, or `long` in a run of `cargo xtask test --long`.
+pub fn by_length<T>(ordinary: T, long: T) -> T {
+    if is_long() { long } else { ordinary }
+}
+
 /// A file or program that `cargo xtask test` names in the environment.
 ///
 /// # Panics

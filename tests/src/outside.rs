@@ -126,8 +126,13 @@ pub fn own_doors(cell: &Cell) -> Vec<String> {
         let addresses = process["addresses"].as_object().expect("addresses by what they serve");
         doors.extend(addresses.values().map(text).filter(|at| !at.starts_with("127.")));
     }
-    assert!(doors.len() > 8, "nodes and schedulers listen beyond loopback: {doors:?}");
-    for host in description["hosts"].as_array().expect("a list of hosts") {
+    let hosts = description["hosts"].as_array().expect("a list of hosts");
+    // Two of each host, and at least one of a scheduler.
+    assert!(
+        doors.len() > 2 * hosts.len(),
+        "nodes and schedulers listen beyond loopback: {doors:?}"
+    );
+    for host in hosts {
         doors.push(format!("{}:22", text(&host["address"])));
     }
     doors

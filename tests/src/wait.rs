@@ -2,6 +2,10 @@
 
 use std::time::{Duration, Instant};
 
+/// Of the pause between two looks.
+const SHORTEST: Duration = Duration::from_millis(20);
+const LONGEST: Duration = Duration::from_millis(250);
+
 /// Reads the clock for a test's own deadlines and measurements.
 #[expect(clippy::disallowed_methods, reason = "tests over real processes wait in real time")]
 pub fn now() -> Instant {
@@ -17,20 +21,46 @@ pub fn until<T>(
     what: &str,
     mut condition: impl FnMut() -> Result<T, String>,
 ) -> T {
-    let deadline = now() + limit;
+    let began = now();
     loop {
+        let asked = now();
         match condition() {
             Ok(value) => return value,
-            Err(reason) if now() >= deadline => {
+            Err(reason) if now() >= began + limit => {
                 panic!("{what}: not after {} s; at the end: {reason}", limit.as_secs_f64());
             }
-            Err(_) => pause(),
+            Err(_) => rest(between_looks(asked.elapsed(), began.elapsed())),
         }
     }
 }
 
 /// Between two looks at something that gives no notice of its change.
-#[expect(clippy::disallowed_methods, reason = "the one pause between two looks of `until`")]
 pub fn pause() {
-    std::thread::sleep(Duration::from_millis(20));
+    rest(SHORTEST);
+}
+
+/// Many a look is a process, and who starts one after the other takes a processor from what is waited for.
+fn between_looks(look_took: Duration, waited: Duration) -> Duration {
+    (look_took * 4).min(waited / 4).clamp(SHORTEST, LONGEST)
+}
+
+#[expect(clippy::disallowed_methods, reason = "the one pause between two looks")]
+fn rest(time: Duration) {
+    std::thread::sleep(time);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn looks_become_rare_only_if_they_are_dear_and_the_wait_is_long() {
+        let check = |took, waited| {
+            between_looks(Duration::from_millis(took), Duration::from_millis(waited)).as_millis()
+        };
+        assert_eq!(
+            [check(1, 9000), check(40, 40), check(40, 9000), check(900, 9000)],
+            [20, 20, 160, 250]
+        );
+    }
 }

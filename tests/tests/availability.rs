@@ -16,7 +16,7 @@ use berth_tests::hosts::Host;
 use berth_tests::islands::ran_as_root;
 use berth_tests::redis::{self, Counter};
 use berth_tests::storage::{Loss, OwnMounts, Writes, retain_locks};
-use berth_tests::wait;
+use berth_tests::{is_long, wait};
 use rustix::process::Signal;
 use serde_json::Value;
 
@@ -28,10 +28,6 @@ const LEASE_AND_MORE: Duration = Duration::from_secs(13);
 
 /// Where the nodes reach the one scheduler.
 const NODES_PORT: u16 = PORT_BASE + 31;
-
-fn is_long() -> bool {
-    std::env::var_os("BERTH_LONG").is_some()
-}
 
 fn rounds() -> usize {
     if is_long() { 5 } else { 1 }
@@ -283,8 +279,6 @@ impl Story {
 
     fn await_answer(&self, question: &[&str], what: &str, is_so: impl Fn(&Value) -> bool) -> Value {
         wait::until(LIMIT, what, || {
-            // Each look is a process, and guests need the processors.
-            (0..10).for_each(|_| wait::pause());
             let answer = self.ask(question);
             if is_so(&answer) { Ok(answer) } else { Err(answer.to_string()) }
         })

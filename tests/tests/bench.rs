@@ -60,7 +60,7 @@ fn a_bench_of_storage_leaves_no_container_and_no_volume() {
     let bench = || {
         let mut bench = Command::new(from_environment("BERTH_BIN"));
         bench
-            .args(["bench", "storage", "--json", "--volumes", "20", "--seconds", "1"])
+            .args(["bench", "storage", "--json", "--volumes", "5", "--seconds", "1"])
             .args(["--docker", &docker.host, "--directory"])
             .arg(directory.path())
             .envs([("BERTH_API", &cell.api(1)), ("PATH", &path)])

@@ -9,7 +9,7 @@ use std::time::Duration;
 use berth_tests::islands::ran_as_root;
 use berth_tests::load::{Caller, Load};
 use berth_tests::schedulers::{READY, REPLICAS, Schedulers};
-use berth_tests::wait;
+use berth_tests::{by_length, wait};
 
 const CLIENTS: usize = 6;
 /// Writes that must be accepted while a fault lasts.
@@ -53,7 +53,7 @@ const FAULTS: [(Victim, Fault); 11] = [
 
 /// How long there are faults, each once at least; the full time belongs to `cargo xtask test --long`.
 fn duration() -> Duration {
-    Duration::from_secs(if std::env::var_os("BERTH_LONG").is_some() { 150 } else { 25 })
+    Duration::from_secs(by_length(25, 150))
 }
 
 #[test]

@@ -5,7 +5,7 @@ use std::io;
 use std::net::{Ipv4Addr, TcpStream};
 use std::time::Duration;
 
-use berth_tests::cell::Cell;
+use berth_tests::cell::{Cell, few_starts};
 use berth_tests::dhcp::DhcpServer;
 use berth_tests::docker::Docker;
 use berth_tests::islands::ran_as_root;
@@ -14,8 +14,6 @@ use berth_tests::{command_line, leftovers, shell, wait};
 
 /// The building's router; here it is the outside.
 const ROUTER: &str = "10.7.0.1";
-/// Of a container's own address, and leads to its shell.
-const PORT: u16 = 27080;
 
 /// Names what is shown, so that a failure says how far the story went.
 fn claim(what: &str) {
@@ -38,12 +36,17 @@ fn with_the_kernel_no_process_is_needed_for_them() {
 
 /// `needless`: processes without which they go on.
 fn story(name: &str, port_base: u16, driver: &str, needless: &[&str]) {
-    let arguments = ["--uplink", "lan=br-lan", "--network-driver", driver];
-    let mut cell = Cell::up_with(name, port_base, &arguments);
+    let arguments =
+        ["--hosts", "2", "--replicas", "1", "--uplink", "lan=br-lan", "--network-driver", driver];
+    let mut cell = Cell::up_with(name, port_base, &[&arguments, few_starts()].concat());
+    // Of a container's own address, and leads to its shell.
+    let port = port_base + 80;
     let outside = Outside::make(&cell);
     outside.ip(&["addr", "add", &format!("{ROUTER}/24"), "dev", "eth0"]);
     outside.answer();
     let docker = cell.docker(1);
+    let run = |name, host, network| run(&docker, name, host, network, port);
+    let ask = |address, script: &str| shell::ask_over(|| connect(&outside, address, port), script);
     docker.ok(&["load", "-i", Cell::image_archive("busybox").to_str().expect("a text path")]);
     let set = ["network", "set", "lan", "--endpoint", "default", "--uplink", "lan"];
     let plan = ["--subnet", "10.7.0.0/24", "--gateway", ROUTER];
@@ -55,31 +58,31 @@ fn story(name: &str, port_base: u16, driver: &str, needless: &[&str]) {
     }
 
     claim("each has an address of its own there, by which others see it and reach it");
-    run(&docker, "one", "h1", "lan");
-    run(&docker, "two", "h2", "lan");
+    run("one", "h1", "lan");
+    run("two", "h2", "lan");
     let [one, two] = ["one", "two"].map(|name| address(&docker, name));
     for (name, own, whom, other) in [("one", one, "two", two), ("two", two, "one", one)] {
         assert!(own.octets()[3] > 128, "{name} has {own}");
-        assert_eq!(ask(&outside, own, "hostname"), name);
-        assert_eq!(ask(&outside, own, &format!("echo who | nc -w 10 {ROUTER} 7")), own.to_string());
-        let across = format!("echo hostname | nc -w 10 {other} {PORT}");
-        assert_eq!(ask(&outside, own, &across), whom);
+        assert_eq!(ask(own, "hostname"), name);
+        assert_eq!(ask(own, &format!("echo who | nc -w 10 {ROUTER} 7")), own.to_string());
+        let across = format!("echo hostname | nc -w 10 {other} {port}");
+        assert_eq!(ask(own, &across), whom);
     }
 
     claim("what is not published is no door, and no port of hosts is taken");
     assert!(connect(&outside, one, shell::PORT).is_err());
-    run(&docker, "third", "h1", "bridge");
-    assert_eq!(shell::ask(PORT, "hostname"), "third");
+    run("third", "h1", "bridge");
+    assert_eq!(shell::ask(port, "hostname"), "third");
 
     claim("they go on without the processes of their hosts");
     let before = cell.hypervisors();
     cell.kill_up();
     cell.kill_processes(needless);
     for (name, own) in [("one", one), ("two", two)] {
-        assert_eq!(ask(&outside, own, "hostname"), name);
+        assert_eq!(ask(own, "hostname"), name);
     }
-    let across = format!("echo hostname | nc -w 10 {two} {PORT}");
-    assert_eq!(ask(&outside, one, &across), "two");
+    let across = format!("echo hostname | nc -w 10 {two} {port}");
+    assert_eq!(ask(one, &across), "two");
     cell.start();
     assert_eq!(cell.hypervisors(), before);
     docker.ok(&["rm", "-f", "one", "two", "third"]);
@@ -88,20 +91,20 @@ fn story(name: &str, port_base: u16, driver: &str, needless: &[&str]) {
     claim("where a server of the building gives addresses, it gives theirs, and they renew them");
     let server = DhcpServer::start(&outside, "10.7.0");
     command_line::ok(&cell, 1, &[&set[..], &plan, &["--dhcp", "--dns", ROUTER]].concat());
-    run(&docker, "guest", "h1", "lan");
+    run("guest", "h1", "lan");
     let guest = address(&docker, "guest");
     assert!((200..=210).contains(&guest.octets()[3]), "{guest}");
-    assert_eq!(ask(&outside, guest, "hostname"), "guest");
+    assert_eq!(ask(guest, "hostname"), "guest");
     server.await_lent(&guest.to_string(), 3);
-    assert_eq!(ask(&outside, guest, "hostname"), "guest");
+    assert_eq!(ask(guest, "hostname"), "guest");
     docker.ok(&["rm", "-f", "guest"]);
     command_line::ok(&cell, 1, &["network", "delete", "lan", "--endpoint", "default"]);
     leftovers::await_none(&cell);
 }
 
-/// Starts a container with a shell behind [`PORT`].
-fn run(docker: &Docker, name: &str, host: &str, network: &str) {
-    let (label, publish) = (format!("host={host}"), format!("{PORT}:{}", shell::PORT));
+/// Starts a container with a shell behind `port`.
+fn run(docker: &Docker, name: &str, host: &str, network: &str, port: u16) {
+    let (label, publish) = (format!("host={host}"), format!("{port}:{}", shell::PORT));
     let run = ["run", "-d", "--name", name, "--hostname", name, "-l", &label, "-m", "64m"];
     let place = ["--network", network, "-p", &publish, "busybox"];
     docker.ok(&[&run[..], &place, &shell::COMMAND].concat());
@@ -115,11 +118,6 @@ fn address(docker: &Docker, name: &str) -> Ipv4Addr {
         let found = address.parse().ok().filter(|found: &Ipv4Addr| !found.is_unspecified());
         found.ok_or_else(|| format!("{name}: `{address}`"))
     })
-}
-
-/// What the container with this address says to the building.
-fn ask(outside: &Outside, address: Ipv4Addr, script: &str) -> String {
-    shell::ask_over(|| connect(outside, address, PORT), script)
 }
 
 fn connect(outside: &Outside, address: Ipv4Addr, port: u16) -> io::Result<TcpStream> {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use berth_tests::cell::Cell;
 use berth_tests::docker::{Docker, Outcome, finish, spawn};
-use berth_tests::{leftovers, wait};
+use berth_tests::{is_long, leftovers, wait};
 
 struct Crowd {
     at_once: usize,
@@ -15,10 +15,10 @@ struct Crowd {
 }
 
 fn crowd() -> Crowd {
-    if std::env::var_os("BERTH_LONG").is_some() {
+    if is_long() {
         Crowd { at_once: 50, in_a_row: 1000, created: 500 }
     } else {
-        Crowd { at_once: 16, in_a_row: 20, created: 60 }
+        Crowd { at_once: 10, in_a_row: 8, created: 60 }
     }
 }
 

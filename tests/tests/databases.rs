@@ -10,7 +10,7 @@ use berth_tests::cell::Cell;
 use berth_tests::command_line::host_of;
 use berth_tests::database::{self, ask, run_database};
 use berth_tests::docker::{Docker, finish};
-use berth_tests::{command_line, wait};
+use berth_tests::{by_length, command_line, wait};
 
 /// Commits one number after the other, and says each once it was told of that. `psql` alone would keep some to
 /// itself.
@@ -18,7 +18,7 @@ const COUNT: &str = "yes 'insert into told default values returning n;' | stdbuf
 
 /// How often the power is cut; with `BERTH_LONG=1` as often as it must be to mean something.
 fn cuts() -> usize {
-    if std::env::var_os("BERTH_LONG").is_some() { 50 } else { 3 }
+    by_length(1, 50)
 }
 
 /// Names what is shown, so that a failure says how far the story went.

@@ -17,7 +17,8 @@ fn claim(what: &str) {
 
 #[test]
 fn docker_runs_containers_as_virtual_machines_on_three_hosts() {
-    let cell = Cell::up("fl", 17100);
+    // As a user's cell is; the other tests save time on both.
+    let cell = Cell::up_with("fl", 17100, &["--accelerator", "probe", "--spares", "8"]);
     let docker = cell.docker(1);
 
     claim("images load from archives and show");

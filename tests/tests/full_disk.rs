@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use berth_tests::cell::{Cell, fetch};
+use berth_tests::cell::{Cell, fetch, few_starts};
 use berth_tests::docker::Docker;
 use berth_tests::exposition::Targets;
 use berth_tests::tmpfs::{Tmpfs, put_datastores_on};
@@ -21,7 +21,8 @@ fn claim(what: &str) {
 fn a_full_disk_says_so_halts_nobody_for_good_and_leaves_nothing() {
     // Before the cell, so that it is unmounted after it.
     let disk = Tmpfs::mount(ROOMY_MIB);
-    let cell = Cell::up_prepared("fd", 17600, |state| put_datastores_on(&disk, state));
+    let cell =
+        Cell::up_prepared_with("fd", 17600, few_starts(), |state| put_datastores_on(&disk, state));
     let docker = cell.docker(3);
     let busybox = Cell::image_archive("busybox");
     docker.ok(&["load", "-i", busybox.to_str().expect("a text path")]);

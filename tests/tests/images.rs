@@ -13,7 +13,7 @@ fn claim(what: &str) {
 #[test]
 fn images_come_go_and_change_as_with_docker_engine() {
     let small = ["--hosts", "1", "--replicas", "1", "--insecure-registry", "10.83.0.0/16"];
-    let cell = Cell::up_with("im", 17500, &small);
+    let cell = Cell::up_with("im", 17200, &small);
     let docker = cell.docker(1);
     docker.ok(&["load", "-i", Cell::image_archive("busybox").to_str().expect("a text path")]);
     let registry = Registry::start(&cell, 5000);

@@ -4,7 +4,7 @@
 use std::process::Stdio;
 use std::time::Duration;
 
-use berth_tests::cell::Cell;
+use berth_tests::cell::{Cell, few_starts};
 use berth_tests::docker::{Docker, finish};
 use berth_tests::wait;
 
@@ -15,7 +15,7 @@ fn claim(what: &str) {
 
 #[test]
 fn a_running_container_can_be_worked_with() {
-    let cell = Cell::up("in", 17300);
+    let cell = Cell::up_with("in", 17300, few_starts());
     let docker = cell.docker(1);
     docker.ok(&["load", "-i", Cell::image_archive("busybox").to_str().expect("a text path")]);
     let script = "trap 'exit 3' TERM; while :; do sleep 1; done";

@@ -4,12 +4,12 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use berth_tests::cell::Cell;
-use berth_tests::wait;
+use berth_tests::cell::{Cell, few_starts};
+use berth_tests::{by_length, wait};
 
 /// Rounds of killing the leader; the full count belongs to `cargo xtask test --long`.
 fn rounds() -> usize {
-    if std::env::var_os("BERTH_LONG").is_some() { 20 } else { 3 }
+    by_length(3, 20)
 }
 
 #[test]
@@ -90,7 +90,7 @@ fn a_killed_leader_costs_no_acknowledged_container_and_doubles_none() {
 
 #[test]
 fn container_vms_outlive_every_process_of_ours() {
-    let mut cell = Cell::up("lp", 17800);
+    let mut cell = Cell::up_with("lp", 17800, few_starts());
     let docker = cell.docker(1);
     let archive = Cell::image_archive("busybox");
     docker.ok(&["load", "-i", archive.to_str().expect("a text path")]);

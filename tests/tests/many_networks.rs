@@ -6,13 +6,13 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use berth_tests::cell::Cell;
+use berth_tests::cell::{Cell, few_starts};
 use berth_tests::docker::{Docker, finish, spawn};
 use berth_tests::islands::ran_as_root;
-use berth_tests::{command_line, leftovers, shell, wait};
+use berth_tests::{by_length, command_line, leftovers, shell, wait};
 
 const NETWORKS: usize = 1000;
-/// Docker clients that run at once.
+/// Clients that run at once.
 const AT_ONCE: usize = 20;
 /// Most of one container.
 const JOINED: usize = 16;
@@ -39,18 +39,17 @@ fn the_kernel_keeps_nothing_of_a_thousand_networks() {
 }
 
 fn story(name: &str, port_base: u16, driver: &str) {
-    let cell = Cell::up_with(name, port_base, &["--hosts", "2", "--network-driver", driver]);
+    let small = ["--hosts", "2", "--replicas", by_length("1", "3"), "--network-driver", driver];
+    let cell = Cell::up_with(name, port_base, &[&small, few_starts()].concat());
     let docker = cell.docker(1);
     docker.ok(&["load", "-i", Cell::image_archive("busybox").to_str().expect("a text path")]);
 
     claim("a thousand networks are made");
     let networks: Vec<String> = (1..=NETWORKS).map(|number| format!("net{number}")).collect();
-    for some in networks.chunks(AT_ONCE) {
-        let making =
-            some.iter().map(|name| (name, spawn(docker.command(&["network", "create", name]))));
-        for (name, child) in making.collect::<Vec<_>>() {
-            finish(child, "docker network create").expect_success(name);
-        }
+    let shares = networks.chunks(NETWORKS / AT_ONCE);
+    let making: Vec<_> = shares.map(|share| spawn(create(&docker, share))).collect();
+    for child in making {
+        finish(child, "curl").expect_success("networks are made");
     }
     assert_eq!(custom(&docker), NETWORKS);
 
@@ -89,6 +88,19 @@ fn story(name: &str, port_base: u16, driver: &str) {
         if left.is_empty() { Ok(()) } else { Err(format!("{left:?}")) }
     });
     leftovers::await_none(&cell);
+}
+
+/// Asks what `docker network create` asks, for one after the other: a process for each would cost more than
+/// the cell's work.
+fn create(docker: &Docker, names: &[String]) -> Command {
+    let url = format!("{}/networks/create", docker.host.replace("tcp:", "http:"));
+    let mut curl = Command::new("curl");
+    curl.args(["--fail-early", "--silent", "--show-error"]);
+    for (number, name) in names.iter().enumerate() {
+        curl.args((number > 0).then_some("--next"));
+        curl.args(["--fail-with-body", "--json", &format!(r#"{{"Name": "{name}"}}"#), &url]);
+    }
+    curl
 }
 
 /// How many networks clients have made.

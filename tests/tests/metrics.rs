@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use berth_tests::cell::{Cell, fetch};
+use berth_tests::cell::{Cell, fetch, few_starts};
 use berth_tests::exposition::Targets;
 use berth_tests::{from_environment, wait};
 use serde_json::Value;
@@ -45,7 +45,7 @@ const WANTED: &[&str] = &[
 
 #[test]
 fn prometheus_scrapes_all_six_processes_and_the_dashboard_finds_its_series() {
-    let cell = Cell::up("mt", 17400);
+    let cell = Cell::up_with("mt", 17400, few_starts());
     let docker = cell.docker(1);
     let archive = Cell::image_archive("busybox");
     docker.ok(&["load", "-i", archive.to_str().expect("a text path")]);

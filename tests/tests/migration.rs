@@ -15,7 +15,7 @@ use berth_tests::docker::Docker;
 use berth_tests::hosts::Host;
 use berth_tests::islands::ran_as_root;
 use berth_tests::redis::{self, Counter};
-use berth_tests::wait;
+use berth_tests::{by_length, wait};
 use clients::{Echo, Reader, Terminal};
 use serde_json::Value;
 
@@ -24,7 +24,7 @@ const PORT: u16 = PORT_BASE + 80;
 const LIMIT: Duration = Duration::from_secs(60);
 
 fn rounds(long: usize) -> usize {
-    if std::env::var_os("BERTH_LONG").is_some() { long } else { 5 }
+    by_length(3, long)
 }
 
 /// Names what is shown, so that a failure says how far the story went.

@@ -7,11 +7,11 @@ use std::path::PathBuf;
 use std::process::Stdio;
 use std::time::Duration;
 
-use berth_tests::cell::{Cell, files_below};
+use berth_tests::cell::{Cell, few_starts, files_below};
 use berth_tests::command_line::{self, host_of};
 use berth_tests::docker::finish;
 use berth_tests::tmpfs::Tmpfs;
-use berth_tests::wait;
+use berth_tests::{is_long, wait};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
@@ -33,10 +33,6 @@ const SCRIPT: &str = "going=true; trap going=false TERM; \
 const CHECK: &str = "for d in / /data; do for i in 1 2 3 4 5 6 7 8; do cat /tmp/piece; done \
     | cmp - $d/large || exit 1; done; cmp /count /data/count && cat /count";
 
-fn is_long() -> bool {
-    std::env::var_os("BERTH_LONG").is_some()
-}
-
 fn claim(what: &str) {
     eprintln!("-- {what}");
 }
@@ -49,7 +45,7 @@ struct Story {
 fn a_container_vm_takes_its_disks_along_and_leaves_nothing_behind() {
     // Before the cell, so that they are unmounted after it.
     let disks = HOSTS.map(|_| Tmpfs::mount(ROOMY_MIB));
-    let arguments = ["--replicas", "1", "--hosts", "2"];
+    let arguments = [&["--replicas", "1", "--hosts", "2"], few_starts()].concat();
     let cell = Cell::up_prepared_with("md", PORT_BASE, &arguments, |state| {
         fs::create_dir(state.join("datastores")).expect("a folder in the state directory");
         for (host, disk) in HOSTS.iter().zip(&disks) {

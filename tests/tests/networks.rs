@@ -10,7 +10,7 @@ use berth_tests::docker::{Docker, finish, spawn};
 use berth_tests::exposition::Targets;
 use berth_tests::islands::{ip, ran_as_root};
 use berth_tests::outside::{Outside, doors_that_answer, own_doors};
-use berth_tests::{command_line, leftovers, shell, wait};
+use berth_tests::{by_length, command_line, is_long, leftovers, shell, wait};
 
 /// Each guest with its network and its host.
 const GUESTS: [(&str, &str, &str); 6] = [
@@ -83,8 +83,10 @@ fn hosts_with_different_drivers_share_networks() {
 
 /// `drivers` are dealt to the hosts; without any they have the default one.
 fn story(name: &str, port_base: u16, drivers: &[&str]) {
-    let arguments: Vec<&str> =
+    let is_mixed = drivers.len() > 1;
+    let mut arguments: Vec<&str> =
         drivers.iter().flat_map(|driver| ["--network-driver", *driver]).collect();
+    arguments.extend(["--replicas", by_length("1", "3")]);
     let cell = Cell::up_with(name, port_base, &arguments);
     let outside = Outside::make(&cell);
     outside.answer();
@@ -113,6 +115,10 @@ fn story(name: &str, port_base: u16, drivers: &[&str]) {
     story.guests_reach_their_own_networks();
     story.each_host_serves_a_published_port();
     story.ports_that_are_drawn_lead_to_their_guests();
+    // The rest has been told for each driver alone.
+    if is_mixed && !is_long() {
+        return;
+    }
     story.nothing_else_answers_a_guest();
     story.who_is_disguised_is_not_heard();
     story.a_transfer_outlives_what_carries_it(name);

@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
-use berth_tests::cell::Cell;
-use berth_tests::wait;
+use berth_tests::cell::{Cell, few_starts};
+use berth_tests::{by_length, wait};
 
 #[test]
 fn a_container_without_memory_is_killed_and_never_hangs() {
-    let cell = Cell::up("om", 17900);
+    let cell =
+        Cell::up_with("om", 17900, &[&["--hosts", "1", "--replicas", "1"], few_starts()].concat());
     let docker = cell.docker(1);
     let archive = Cell::image_archive("busybox");
     docker.ok(&["load", "-i", archive.to_str().expect("a text path")]);
@@ -15,7 +16,8 @@ fn a_container_without_memory_is_killed_and_never_hangs() {
     // Some of these are killed by the kernel at once; others starve over the pages of their own
     // program, where the kernel sees progress for ever and the agent must end them.
     let script = "head -c 100m /dev/zero | tail >/dev/null";
-    let names: Vec<String> = (0..6).map(|number| format!("starved-{number}")).collect();
+    let names: Vec<String> =
+        (0..by_length(3, 6)).map(|number| format!("starved-{number}")).collect();
     for name in &names {
         docker.ok(&["run", "-d", "-m", "32m", "--name", name, "busybox", "sh", "-c", script]);
     }

@@ -7,13 +7,16 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use berth_tests::cell::{Cell, fetch};
-use berth_tests::{from_environment, wait};
+use berth_tests::cell::{Cell, fetch, few_starts};
+use berth_tests::{by_length, from_environment, wait};
 use serde_json::{Value, json};
 
 /// Requests made up for one operation and phase; more with `--long`.
 const EXAMPLES: &str = "15";
 const EXAMPLES_LONG: &str = "200";
+/// `coverage` tries each bound of each field: ten thousand requests, and two thirds of the time.
+const PHASES: &str = "examples,fuzzing,stateful";
+const PHASES_LONG: &str = "examples,coverage,fuzzing,stateful";
 /// The same requests each time, so that a failure can be looked into.
 const SEED: &str = "1";
 
@@ -118,15 +121,12 @@ fn resolved<'a>(document: &'a Value, value: &'a Value) -> &'a Value {
 fn schemathesis(directory: &Path) -> Result<(), String> {
     let configuration =
         Path::new(env!("CARGO_MANIFEST_DIR")).join("../api/tests/schemathesis.toml");
-    let examples = match std::env::var("BERTH_LONG") {
-        Ok(_) => EXAMPLES_LONG,
-        Err(_) => EXAMPLES,
-    };
+    let (examples, phases) = by_length((EXAMPLES, PHASES), (EXAMPLES_LONG, PHASES_LONG));
     let output = Command::new(from_environment("SCHEMATHESIS"))
         .args(["--config-file", configuration.to_str().expect("a text path")])
         .args(["run", &format!("http://{ADDRESS}/v1/openapi.json")])
         .args(["--checks", "all", "--max-examples", examples, "--seed", SEED, "--no-color"])
-        .args(["--workers", "1", "--generation-database", "none"])
+        .args(["--phases", phases, "--workers", "1", "--generation-database", "none"])
         .current_dir(directory)
         .stdin(Stdio::null())
         .output()
@@ -143,7 +143,7 @@ fn schemathesis(directory: &Path) -> Result<(), String> {
 /// The document in the form that other programs take it.
 #[test]
 fn the_document_names_its_version_and_the_problem_of_every_refusal() {
-    let cell = Cell::up("ad", 18200);
+    let cell = Cell::up_with("ad", 18200, few_starts());
     let document = fetch(&format!("{}/v1/openapi.json", cell.api(2))).expect("the document");
     let document: Value = serde_json::from_str(&document).expect("the document is JSON");
     assert!(document["openapi"].as_str().is_some_and(|version| version.starts_with("3.1")));

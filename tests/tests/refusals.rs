@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use berth_tests::cell::Cell;
+use berth_tests::cell::{Cell, files_below};
 use berth_tests::docker::{Docker, Outcome, finish};
 use berth_tests::{from_environment, leftovers};
 
@@ -14,7 +14,7 @@ fn claim(what: &str) {
 
 #[test]
 fn what_cannot_be_done_is_refused_by_name_and_leaves_nothing() {
-    let cell = Cell::up("rf", 17500);
+    let cell = Cell::up_with("rf", 17500, &["--spares", "0"]);
     let docker = cell.docker(2);
     let archive = Cell::image_archive("busybox");
 
@@ -75,6 +75,8 @@ fn what_cannot_be_done_is_refused_by_name_and_leaves_nothing() {
         if left.is_empty() { Ok(()) } else { Err(format!("{left:?}")) }
     });
     leftovers::await_none(&cell);
+    let made = files_below(&cell.state.path().join("templates"));
+    assert!(made.is_empty(), "templates, though no spares are wanted: {made:?}");
 }
 
 fn docker_refuses_options(docker: &Docker) {

@@ -10,30 +10,43 @@ use berth_tests::install::{berth, refused};
 use berth_tests::{from_environment, wait};
 use serde_json::Value;
 
-/// Ports of replica N: this and N for the API, and so on by tens.
-const PORT_BASE: u16 = 18300;
 /// Replicas are 1 to this.
 const REPLICAS: u16 = 5;
 const HOST: &str = "host-00000000000000000000000000000001";
 
 struct Schedulers {
+    /// Ports of replica N: this and N for the API, and so on by tens.
+    port_base: u16,
     directory: tempfile::TempDir,
     running: Vec<(u16, Child)>,
     node: Option<Child>,
 }
 
 impl Schedulers {
-    fn found() -> Schedulers {
+    fn found(port_base: u16) -> Schedulers {
         let directory = tempfile::tempdir().expect("a directory");
-        let mut schedulers = Schedulers { directory, running: Vec::new(), node: None };
+        let mut schedulers = Schedulers { port_base, directory, running: Vec::new(), node: None };
         schedulers.berth(&["ca", "init", "--directory", &schedulers.path("pki")]);
-        let founders: Vec<String> =
-            (1..=3).map(|replica| format!("{replica} = \"{}\"", raft(replica))).collect();
+        let founders: Vec<String> = (1..=3)
+            .map(|replica| format!("{replica} = \"{}\"", schedulers.raft(replica)))
+            .collect();
         let peers = format!("peers = {{ {} }}", founders.join(", "));
         for replica in 1..=3 {
             schedulers.start(replica, &peers);
         }
         schedulers
+    }
+
+    fn api(&self, replica: u16) -> String {
+        format!("http://127.0.0.1:{}", self.port_base + replica)
+    }
+
+    fn raft(&self, replica: u16) -> String {
+        format!("127.0.0.1:{}", self.port_base + 20 + replica)
+    }
+
+    fn nodes(&self, replica: u16) -> String {
+        format!("127.0.0.1:{}", self.port_base + 30 + replica)
     }
 
     fn path(&self, name: &str) -> String {
@@ -45,7 +58,7 @@ impl Schedulers {
         let pki = self.path("pki");
         let id = replica.to_string();
         self.berth(&["ca", "issue", "--directory", &pki, "--role", "scheduler", "--id", &id]);
-        let at = |tens: u16| format!("\"127.0.0.1:{}\"", PORT_BASE + tens * 10 + replica);
+        let at = |tens: u16| format!("\"127.0.0.1:{}\"", self.port_base + tens * 10 + replica);
         let config = format!(
             "replica = {replica}\ndata = \"{}\"\n\
              [tls]\nca = \"{pki}/ca.pem\"\ncertificate = \"{pki}/scheduler-{replica}.pem\"\n\
@@ -81,7 +94,7 @@ impl Schedulers {
         self.berth(&["ca", "issue", "--directory", &pki, "--role", "node", "--id", HOST]);
         let folder = self.path("node");
         std::fs::create_dir_all(format!("{folder}/store")).expect("a directory for the node");
-        let at = |tens: u16| format!("\"127.0.0.1:{}\"", PORT_BASE + tens * 10);
+        let at = |tens: u16| format!("\"127.0.0.1:{}\"", self.port_base + tens * 10);
         let config = format!(
             "host_id = \"{HOST}\"\nhost_name = \"h1\"\ncluster = \"default\"\n\
              hypervisor = \"simulated\"\nstream_listen = {}\nmetrics_listen = {}\n\
@@ -92,7 +105,7 @@ impl Schedulers {
              [[datastores]]\nname = \"h1\"\npath = \"{folder}/store\"\n",
             at(4),
             at(5),
-            nodes(replica),
+            self.nodes(replica),
         );
         let file = self.path("node.toml");
         std::fs::write(&file, config).expect("a configuration file");
@@ -115,7 +128,7 @@ impl Schedulers {
         let line = format!("berth_scheduler_node_sessions {count}");
         wait::until(Duration::from_secs(60), &line, || {
             let has = |replica: &u16| {
-                let metrics = fetch(&format!("{}/metrics", api(*replica))).unwrap_or_default();
+                let metrics = fetch(&format!("{}/metrics", self.api(*replica))).unwrap_or_default();
                 metrics.lines().any(|found| found == line)
             };
             let found = replicas.iter().any(has);
@@ -136,7 +149,10 @@ impl Schedulers {
     fn berth(&self, arguments: &[&str]) -> String {
         let output = Command::new(from_environment("BERTH_BIN"))
             .args(arguments)
-            .env("BERTH_API", (1..=REPLICAS).map(api).collect::<Vec<_>>().join(","))
+            .env(
+                "BERTH_API",
+                (1..=REPLICAS).map(|replica| self.api(replica)).collect::<Vec<_>>().join(","),
+            )
             .stdin(Stdio::null())
             .output()
             .expect("BERTH_BIN names the berth binary");
@@ -162,7 +178,7 @@ impl Schedulers {
 
     fn await_ready(&self, replica: u16) {
         wait::until(Duration::from_secs(60), "the scheduler is ready", || {
-            let ready = fetch(&format!("{}/readyz", api(replica)));
+            let ready = fetch(&format!("{}/readyz", self.api(replica)));
             ready.map(drop).map_err(|error| format!("{error}\n{}", self.logs()))
         });
     }
@@ -192,21 +208,9 @@ impl Drop for Schedulers {
     }
 }
 
-fn api(replica: u16) -> String {
-    format!("http://127.0.0.1:{}", PORT_BASE + replica)
-}
-
-fn raft(replica: u16) -> String {
-    format!("127.0.0.1:{}", PORT_BASE + 20 + replica)
-}
-
-fn nodes(replica: u16) -> String {
-    format!("127.0.0.1:{}", PORT_BASE + 30 + replica)
-}
-
 #[test]
 fn nodes_follow_a_scheduler_that_their_configuration_does_not_name() {
-    let mut schedulers = Schedulers::found();
+    let mut schedulers = Schedulers::found(18500);
     (1..=3).for_each(|replica| schedulers.await_ready(replica));
     let config = schedulers.configure_node(3);
     schedulers.start_node(&config);
@@ -214,7 +218,7 @@ fn nodes_follow_a_scheduler_that_their_configuration_does_not_name() {
     // From now on, nothing is there of which the node's configuration knows.
     schedulers.lose(3);
     schedulers.start(4, "");
-    schedulers.berth(&["replica", "replace", "3", "4", &raft(4)]);
+    schedulers.berth(&["replica", "replace", "3", "4", &schedulers.raft(4)]);
     schedulers.await_ready(4);
     schedulers.berth(&["replica", "transfer", "4"]);
     schedulers.await_sessions(&[4], 1);
@@ -227,12 +231,12 @@ fn nodes_follow_a_scheduler_that_their_configuration_does_not_name() {
 
 #[test]
 fn a_scheduler_lost_with_its_disk_is_replaced_in_one_command() {
-    let mut schedulers = Schedulers::found();
+    let mut schedulers = Schedulers::found(18700);
     (1..=3).for_each(|replica| schedulers.await_ready(replica));
     schedulers.berth(&["endpoint", "create", "before"]);
     schedulers.lose(3);
     schedulers.start(4, "");
-    schedulers.berth(&["replica", "replace", "3", "4", &raft(4)]);
+    schedulers.berth(&["replica", "replace", "3", "4", &schedulers.raft(4)]);
     assert_eq!(schedulers.ids(), [1, 2, 4]);
     schedulers.await_ready(4);
 
@@ -241,22 +245,22 @@ fn a_scheduler_lost_with_its_disk_is_replaced_in_one_command() {
     assert!(schedulers.replicas().contains(&(4, "leader".to_owned())));
     schedulers.lose(1);
     schedulers.berth(&["endpoint", "create", "after"]);
-    let endpoints = schedulers.berth(&["get", "endpoints", "--api", &api(4)]);
+    let endpoints = schedulers.berth(&["get", "endpoints", "--api", &schedulers.api(4)]);
     assert!(endpoints.contains("before") && endpoints.contains("after"), "{endpoints}");
 
     // The dead one is still counted, so nobody else can be spared.
-    refused(&berth(&["replica", "remove", "2", "--api", &api(4)]), "without replica 2");
+    refused(&berth(&["replica", "remove", "2", "--api", &schedulers.api(4)]), "without replica 2");
 
     // The same in two steps, after which the cell survives one more.
     schedulers.berth(&["replica", "remove", "1"]);
     assert_eq!(schedulers.ids(), [2, 4]);
     schedulers.start(5, "");
-    schedulers.berth(&["replica", "add", "5", &raft(5)]);
+    schedulers.berth(&["replica", "add", "5", &schedulers.raft(5)]);
     assert_eq!(schedulers.ids(), [2, 4, 5]);
     schedulers.await_ready(5);
     schedulers.berth(&["replica", "transfer", "5"]);
     schedulers.lose(2);
     schedulers.berth(&["endpoint", "create", "last"]);
-    let endpoints = schedulers.berth(&["get", "endpoints", "--api", &api(5)]);
+    let endpoints = schedulers.berth(&["get", "endpoints", "--api", &schedulers.api(5)]);
     assert!(endpoints.contains("before") && endpoints.contains("last"), "{endpoints}");
 }

@@ -12,7 +12,7 @@ use berth_tests::cell::fetch;
 use berth_tests::islands::ran_as_root;
 use berth_tests::load::{Caller, Load};
 use berth_tests::schedulers::{HOST, NODE_METRICS, READY, REPLICAS, Schedulers};
-use berth_tests::{from_environment, wait};
+use berth_tests::{by_length, from_environment, wait};
 
 const CLIENTS: usize = 2;
 /// Writes that must be accepted between two steps.
@@ -22,8 +22,7 @@ const MEANWHILE: usize = 20;
 const PAUSE: Duration = Duration::from_secs(5);
 
 fn previous() -> String {
-    let long = std::env::var_os("BERTH_LONG").is_some();
-    from_environment(if long { "BERTH_PREVIOUS" } else { "BERTH_BIN" })
+    from_environment(by_length("BERTH_BIN", "BERTH_PREVIOUS"))
 }
 
 fn cell(caller: &Caller) -> Result<CellView, String> {

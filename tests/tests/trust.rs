@@ -1,16 +1,16 @@
 //! Trust levels: who may begin to speak with whom, over TCP and UDP and with either network driver; and that no
 //! container begins with the machines of its cell.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, TcpListener};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use berth_tests::cell::Cell;
+use berth_tests::cell::{Cell, few_starts};
 use berth_tests::docker::{Docker, finish, spawn};
 use berth_tests::islands::{Door, ip, ran_as_root};
 use berth_tests::outside::{Outside, doors_that_answer, own_doors};
-use berth_tests::{command_line, leftovers, shell, wait};
+use berth_tests::{command_line, is_long, leftovers, shell, wait};
 
 /// Each level, and who of these may begin: the container with the outside; others on its network with it, at
 /// a port that is not published, and at one that is; the outside with it, at one that is, and at another.
@@ -79,7 +79,7 @@ fn the_kernel_holds_trust_levels_as_well() {
 
 fn levels(name: &str, port_base: u16, driver: &str) {
     let uplink = ["--uplink", "lan=br-lan", "--network-driver", driver];
-    let arguments = [&["--hosts", "2", "--replicas", "1"][..], &uplink].concat();
+    let arguments = [&["--hosts", "2", "--replicas", "1"][..], &uplink, few_starts()].concat();
     let cell = Cell::up_with(name, port_base, &arguments);
     let outside = Outside::make(&cell);
     outside.ip(&["addr", "add", &format!("{BEYOND}/32"), "dev", "lo"]);
@@ -110,11 +110,19 @@ fn levels(name: &str, port_base: u16, driver: &str) {
         if found == reached { Ok(()) } else { Err(format!("{found:?}")) }
     });
 
+    let mut before = None;
     for (number, (level, begins)) in (1..).zip(LEVELS) {
         claim(&format!("{driver}: level {level}"));
         let network = Network { level, subnet: format!("10.7.{number}") };
         network.make(&cell, &outside);
-        network.start(&docker);
+        match before.replace(level) {
+            None => network.start(&docker),
+            Some(before) if !is_long() => network.take_over(&docker, before),
+            Some(_) => {
+                remove_containers(&cell, &docker);
+                network.start(&docker);
+            }
+        }
         let target = docker.ok(&["inspect", "-f", ADDRESS, "target"]);
         let target = target.as_str();
         let [out, peer, peer_at_port, outside_at_port, outsider] = begins;
@@ -130,27 +138,36 @@ fn levels(name: &str, port_base: u16, driver: &str) {
         // What is forbidden must never pass, and least of all in the round in which all else does.
         wait::until(Duration::from_secs(90), &format!("{driver}, {level}: all that may"), || {
             // All at once: who gets no answer asks for many seconds.
-            let asking = rows.map(|(who, whom, port, passes)| {
+            let asking = ["target", "near", "far", "outside"].map(|who| {
                 let within = || docker.command(&["exec", who, "perl"]);
                 let perl = if who == "outside" { asks_beyond() } else { within() };
-                let all = asked(whom, port);
-                (who, ask(perl, &all), all, passes)
+                let own = rows.iter().filter(|row| row.0 == who);
+                let all: Vec<String> = own.flat_map(|row| asked(row.1, row.2)).collect();
+                (who, ask(perl, &all))
             });
+            let reached = BTreeMap::from(asking.map(|(who, asker)| (who, heard(asker))));
             let mut missing = Vec::new();
-            for (who, asker, all, passes) in asking {
-                let found = heard(asker);
+            for (who, whom, port, passes) in rows {
+                let all = BTreeSet::from(asked(whom, port));
+                let found = &reached[who] & &all;
                 assert!(passes || found.is_empty(), "{driver}, {level}: {who} reaches {found:?}");
-                if passes && found != BTreeSet::from(all.clone()) {
+                if passes && found != all {
                     missing.push(format!("{who} asks {all:?} and reaches {found:?}"));
                 }
             }
             if missing.is_empty() { Ok(()) } else { Err(missing.join("; ")) }
         });
-        docker.ok(&["rm", "-f", "target", "near", "far"]);
-        // `rm` does not wait long for a slow host, and until that is done the network is in use.
-        leftovers::await_none(&cell);
+    }
+    remove_containers(&cell, &docker);
+    for (level, _) in LEVELS {
         command_line::ok(&cell, 1, &["network", "delete", level, "--endpoint", "default"]);
     }
+}
+
+fn remove_containers(cell: &Cell, docker: &Docker) {
+    docker.ok(&["rm", "-f", "target", "near", "far"]);
+    // `rm` does not wait long for a slow host, and until that is done the network is in use.
+    leftovers::await_none(cell);
 }
 
 const ADDRESS: &str = "{{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}}";
@@ -172,6 +189,14 @@ impl Network {
         let set = ["network", "set", level, "--endpoint", "default", "--uplink", "lan"];
         let plan = ["--subnet", &whole, "--gateway", &gateway, "--trust", level];
         command_line::ok(cell, 1, &[&set[..], &plan].concat());
+    }
+
+    /// The containers of another network come here, which is much quicker than starting new ones.
+    fn take_over(&self, docker: &Docker, other: &str) {
+        for name in ["target", "near", "far"] {
+            docker.ok(&["network", "disconnect", other, name]);
+            docker.ok(&["network", "connect", self.level, name]);
+        }
     }
 
     /// `target` and `near` on one host, `far` on another; all serve the same.

@@ -9,7 +9,7 @@ use berth_tests::cell::{Cell, files_below};
 use berth_tests::command_line::host_of;
 use berth_tests::database::{self, ask, run_database, transactions};
 use berth_tests::docker::Docker;
-use berth_tests::{command_line, wait};
+use berth_tests::{by_length, command_line, wait};
 use serde_json::Value;
 
 /// The store for backups that `berth up` gives each host.
@@ -286,7 +286,7 @@ fn a_drain_leaves_nothing_without_a_word(cell: &Cell, docker: &Docker) {
 /// for the oldest to go.
 fn a_schedule_keeps_so_many(cell: &Cell, docker: &Docker) {
     claim("a schedule takes snapshots of what it selects, and keeps two");
-    let wanted = if std::env::var_os("BERTH_LONG").is_some() { 3 } else { 1 };
+    let wanted = by_length(1, 3);
     docker.ok(&["volume", "create", "--label", "app=db", "-o", "Capacity=64MB", "watched"]);
     docker.ok(&["run", "--rm", "-v", "watched:/data", "busybox", "true"]);
     let set = ["volume", "schedule", "set", "often", "--endpoint", "default"];

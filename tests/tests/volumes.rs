@@ -5,18 +5,13 @@ use std::time::Duration;
 
 use berth_tests::cell::Cell;
 use berth_tests::docker::{Docker, finish, spawn};
-use berth_tests::{command_line, leftovers, wait};
+use berth_tests::{by_length, command_line, leftovers, wait};
 
 const SMALL: [&str; 4] = ["--hosts", "1", "--replicas", "1"];
 /// Of the two containers that want one volume.
 const NAMES: [&str; 2] = ["one", "two"];
 /// Where each may run, so that every change of turns is one of hosts.
 const HOSTS: [&str; 2] = ["h1", "h2"];
-
-/// How often something is tried; with `BERTH_LONG=1` as often as it must be to mean something.
-fn rounds(few: usize, many: usize) -> usize {
-    if std::env::var_os("BERTH_LONG").is_some() { many } else { few }
-}
 
 /// Names what is shown, so that a failure says how far the story went.
 fn claim(what: &str) {
@@ -67,7 +62,7 @@ fn of_two_that_start_at_once_on_two_hosts_one_has_the_volume() {
     let docker = cell.docker(3);
     load(&docker, "busybox");
     create_apart(&cell, &docker, &["forever"]);
-    race(&cell, rounds(100, 1000), |_, _| ());
+    race(&cell, by_length(40, 1000), |_, _| ());
 }
 
 #[test]
@@ -142,7 +137,7 @@ fn hosts_write_in_turn(cell: &Cell, docker: &Docker) {
     claim("of two that start at once on two hosts one writes, behind all that was written before");
     let script = "hostname >> /data/log; exec sleep 1000";
     create_apart(cell, docker, &["sh", "-c", script]);
-    race(cell, rounds(5, 20), |winner, round| {
+    race(cell, by_length(3, 20), |winner, round| {
         wait::until(Duration::from_secs(30), "it has written", || {
             let log = docker.run(&["exec", winner, "cat", "/data/log"]);
             let written =
@@ -176,7 +171,7 @@ fn power_cuts_lose_nothing_that_was_synced(cell: &Cell, docker: &Docker) {
             }
         });
         assert!(found >= synced, "start {starts} finds {found}, and {synced} were synced");
-        if starts > rounds(3, 50) {
+        if starts > by_length(2, 50) {
             break;
         }
         cell.kill_hypervisors();

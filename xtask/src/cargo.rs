@@ -18,8 +18,10 @@ use crate::steps::say;
 const GUEST_TARGET: &str = "x86_64-unknown-linux-gnu";
 const GUEST_FLAGS: &str = "-C target-feature=+crt-static -C relocation-model=static";
 
-/// The package with tests over processes and guests, which must not run side by side.
+/// The package with tests over processes and guests.
 const GUEST_TESTS: &str = "berth-tests";
+/// Of these at once, at most: each has a cell, which takes up to 2 GiB.
+const CELLS_MAX: usize = 4;
 
 /// The tests that throw made-up bytes at parsers, as nextest selects them. Each takes its time on the
 /// clock whatever else runs, so there are several to a processor.
@@ -155,8 +157,8 @@ fn program() -> OsString {
     env::var_os("CARGO").unwrap_or_else(|| "cargo".into())
 }
 
-/// The command lines that together run every test once. Nextest reads from `.config/nextest.toml`
-/// which tests must not run side by side; plain Cargo is told by hand.
+/// The command lines that together run every test once. Those with cells have a run of their own: their
+/// guests would hold up the threads of the others, some of which count on a second being enough.
 fn test_runs(nextest: bool, options: &TestOptions) -> Vec<Vec<String>> {
     let words = |line: &str| line.split(' ').map(str::to_owned).collect::<Vec<String>>();
     if !nextest {
@@ -176,12 +178,17 @@ fn test_runs(nextest: bool, options: &TestOptions) -> Vec<Vec<String>> {
     let processors = std::thread::available_parallelism().map_or(1, usize::from);
     let mut fuzzing = selecting(FUZZ_TESTS.to_owned());
     fuzzing.push(format!("--test-threads={}", processors * FUZZ_TESTS_A_PROCESSOR));
+    // One more than processors, for tests wait a third of their time: for leases, elections and silence.
+    let mut others = selecting(format!("not ({FUZZ_TESTS} | package({GUEST_TESTS}))"));
+    others.push(format!("--test-threads={}", processors + 1));
+    let mut cells = selecting(format!("package({GUEST_TESTS})"));
+    cells.push(format!("--test-threads={}", CELLS_MAX.min(processors + 1)));
     vec![
         // Nextest does not run the examples in documentation.
         words("test --workspace --doc --quiet"),
         fuzzing,
-        // Last, so that what failed of them stands at the end of a long log.
-        selecting(format!("not ({FUZZ_TESTS})")),
+        others,
+        cells,
     ]
 }
 
@@ -196,12 +203,17 @@ mod tests {
     }
 
     #[test]
-    fn with_nextest_parsers_have_a_run_of_their_own_and_nothing_is_left_out() {
+    fn with_nextest_parsers_and_cells_have_runs_of_their_own_and_nothing_is_left_out() {
         let runs = check(true, false, &[]);
-        let [documentation, parsers, others] = &runs[..] else { panic!("{runs:?}") };
+        let [documentation, parsers, others, cells] = &runs[..] else { panic!("{runs:?}") };
         let run = "nextest run --workspace --profile default -E";
         assert!(parsers.starts_with(&format!("{run} {FUZZ_TESTS} --test-threads=")), "{parsers}");
-        assert_eq!(*others, format!("{run} not ({FUZZ_TESTS})"));
+        let rest = format!("{run} not ({FUZZ_TESTS} | package(berth-tests)) --test-threads=");
+        assert!(others.starts_with(&rest), "{others}");
+        assert!(
+            cells.starts_with(&format!("{run} package(berth-tests) --test-threads=")),
+            "{cells}"
+        );
         assert_eq!(documentation, "test --workspace --doc --quiet");
         assert_eq!(check(true, true, &["redis"]), ["nextest run --workspace --profile long redis"]);
     }

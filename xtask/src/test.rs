@@ -28,6 +28,8 @@ use crate::tools;
 
 /// Of the simulator, in a whole run with `--long`; the ordinary one has as many as fit into half a minute.
 const STORMS: u32 = 10_000;
+/// What `berth up` takes in place of `--accelerator`.
+const ACCELERATOR: &str = "BERTH_ACCELERATOR";
 
 pub fn test(install: bool, options: &TestOptions) -> Result<()> {
     let mut steps = Steps::new();
@@ -111,7 +113,7 @@ fn surroundings(
         steps.step("images", "Debian's archive must be reachable the first time", || {
             images::prepare(&cache, &apt)
         })?;
-    Ok(vec![
+    let mut environment = vec![
         ("BERTH_ASSETS".to_owned(), assets.into()),
         ("BERTH_IMAGES".to_owned(), images.into()),
         ("PROMETHEUS".to_owned(), borrowed.prometheus.into()),
@@ -121,7 +123,18 @@ fn surroundings(
         ("NFS_GANESHA".to_owned(), borrowed.nfs_server),
         ("SCHEMATHESIS".to_owned(), schemathesis.into()),
         ("PATH".to_owned(), borrowed.path),
-    ])
+    ];
+    let processor = std::fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
+    if std::env::var_os(ACCELERATOR).is_none() && !can_virtualise(&processor) {
+        // Else each host of each cell would wait for a guest under KVM to hang.
+        environment.push((ACCELERATOR.to_owned(), "tcg".into()));
+    }
+    Ok(environment)
+}
+
+/// Whether Intel's or AMD's flag for that is among those of `/proc/cpuinfo`.
+fn can_virtualise(processor: &str) -> bool {
+    processor.split_whitespace().any(|word| ["vmx", "svm"].contains(&word))
 }
 
 fn berth(steps: &mut Steps, workspace: &Workspace) -> Result<(String, OsString)> {
