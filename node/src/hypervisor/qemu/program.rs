@@ -52,7 +52,11 @@ pub fn last_lines_of(path: &Path, count: usize) -> String {
         file.take(TAIL).read_to_end(&mut tail)?;
         Ok(tail)
     };
-    last_lines(&read().unwrap_or_default(), count)
+    let tail = read().unwrap_or_default();
+    // The storage daemon says this at each start, and it explains no end.
+    let tail = String::from_utf8_lossy(&tail);
+    let lines = tail.lines().filter(|line| !line.contains("info: QEMU waiting for connection"));
+    last_lines(lines.collect::<Vec<_>>().join("\n").as_bytes(), count)
 }
 
 #[cfg(test)]

@@ -55,7 +55,9 @@ pub fn devices(disks: &[VolumeDisk]) -> impl Iterator<Item = Value> {
 
 /// What `qemu-storage-daemon` is told to open a disk.
 pub fn storage_daemon(disk: &VolumeDisk, direct: bool, listeners: Listeners) -> Vec<OsString> {
-    let monitor = format!("socket,id=monitor,fd={},server=on,wait=off", listeners.monitor);
+    // It takes our connection before it has a monitor. Else two of its threads race for that, and one time in
+    // two hundred on a busy host it greets twice or never answers.
+    let monitor = format!("socket,id=monitor,fd={},server=on,wait=on", listeners.monitor);
     let content = content(disk, &disk.path(), direct).to_string();
     let words = ["--chardev", &monitor, "--monitor", "chardev=monitor", "--blockdev", &content];
     words.map(OsString::from).into()
