@@ -1,5 +1,5 @@
-//! A database on a volume, whose container loses its power time and again while it works, and is then made anew
-//! on another host: whatever commit its clients were told of is there.
+//! A database on a volume, whose container loses its power while it works (time and again with `--long`), and is
+//! then made anew on another host: whatever commit its clients were told of is there.
 
 use std::collections::BTreeSet;
 use std::fs::File;

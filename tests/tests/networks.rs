@@ -1,5 +1,6 @@
 //! Networks as containers have them on three hosts: who reaches whom, by connections that are made and data
 //! that is compared, also while switches, links, nodes and schedulers fail. The same story for each network driver.
+//! Hosts with different drivers go through the failures only with `--long`.
 
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, UdpSocket};

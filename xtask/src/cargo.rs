@@ -20,7 +20,7 @@ const GUEST_FLAGS: &str = "-C target-feature=+crt-static -C relocation-model=sta
 
 /// The package with tests over processes and guests.
 const GUEST_TESTS: &str = "berth-tests";
-/// Of these at once, at most: each has a cell, which takes up to 2 GiB.
+/// Of these at once, at most: each has a cell with a dozen processes and its guests.
 const CELLS_MAX: usize = 4;
 
 /// The tests that throw made-up bytes at parsers, as nextest selects them. Each takes its time on the
@@ -178,7 +178,7 @@ fn test_runs(nextest: bool, options: &TestOptions) -> Vec<Vec<String>> {
     let processors = std::thread::available_parallelism().map_or(1, usize::from);
     let mut fuzzing = selecting(FUZZ_TESTS.to_owned());
     fuzzing.push(format!("--test-threads={}", processors * FUZZ_TESTS_A_PROCESSOR));
-    // One more than processors, for tests wait a third of their time: for leases, elections and silence.
+    // One more than processors, for tests spend part of their time waiting: for leases, elections and silence.
     let mut others = selecting(format!("not ({FUZZ_TESTS} | package({GUEST_TESTS}))"));
     others.push(format!("--test-threads={}", processors + 1));
     let mut cells = selecting(format!("package({GUEST_TESTS})"));

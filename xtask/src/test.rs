@@ -6,6 +6,7 @@
 //! these programs, `NFS_GANESHA` the directories of an NFS server's packages, `PATH` with a docker command
 //! line, `BERTH_FUZZ` for how many seconds made-up bytes are thrown at each parser, `BERTH_LONG=1` with
 //! `--long`, and for the test that needs it then `BERTH_PREVIOUS`, the binary of the previous release.
+//! `BERTH_ACCELERATOR=tcg` is set where the processor cannot virtualise, unless the user has set another.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
