@@ -6,8 +6,11 @@
 //! Does not: carry a version. What is stored goes into an [`crate::envelope`], a link opens with a
 //! [`crate::hello`].
 
+mod input;
+
 use bincode::config;
 use bincode::error::DecodeError;
+use input::Input;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -33,31 +36,12 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8], limit: usize) -> Result<T, Code
     if bytes.len() > limit {
         return Err(CodecError::TooLong { length: bytes.len(), limit });
     }
-    let (value, consumed) = decode_bounded(bytes).map_err(CodecError::Malformed)?;
-    if consumed != bytes.len() {
-        return Err(CodecError::TrailingBytes(bytes.len() - consumed));
+    let mut input = Input(bytes);
+    let value = T::deserialize(&mut input).map_err(CodecError::Malformed)?;
+    if !input.0.is_empty() {
+        return Err(CodecError::TrailingBytes(input.0.len()));
     }
     Ok(value)
-}
-
-/// bincode takes its bound on claimed memory as a constant, so there are rungs. One byte of input
-/// may rightly claim up to 16 bytes (a small `u128`), hence the factor. What fits a frame of any link
-/// claims no more than 512 MiB, and a message of up to 4 MiB no more than 64, which is set aside but
-/// never touched if the length lied.
-fn decode_bounded<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, usize), DecodeError> {
-    const RUNGS: [usize; 5] = [256 << 10, 4 << 20, 64 << 20, 512 << 20, 16 << 30];
-    let claim = bytes.len().saturating_mul(16);
-    if claim <= RUNGS[0] {
-        bincode::serde::decode_from_slice(bytes, config::standard().with_limit::<{ RUNGS[0] }>())
-    } else if claim <= RUNGS[1] {
-        bincode::serde::decode_from_slice(bytes, config::standard().with_limit::<{ RUNGS[1] }>())
-    } else if claim <= RUNGS[2] {
-        bincode::serde::decode_from_slice(bytes, config::standard().with_limit::<{ RUNGS[2] }>())
-    } else if claim <= RUNGS[3] {
-        bincode::serde::decode_from_slice(bytes, config::standard().with_limit::<{ RUNGS[3] }>())
-    } else {
-        bincode::serde::decode_from_slice(bytes, config::standard().with_limit::<{ RUNGS[4] }>())
-    }
 }
 
 #[cfg(test)]
@@ -120,7 +104,7 @@ mod tests {
         bytes.push(252);
         bytes.extend_from_slice(&(100_u32 << 20).to_le_bytes());
         let refused = decode::<Vec<String>>(&bytes, 2 << 20);
-        assert!(matches!(refused, Err(CodecError::Malformed(DecodeError::LimitExceeded))));
+        assert!(matches!(refused, Err(CodecError::Malformed(DecodeError::UnexpectedEnd { .. }))));
     }
 
     proptest::proptest! {
