@@ -25,6 +25,7 @@ mod networks;
 mod out_of_memory;
 mod placement;
 mod placement_api;
+mod preload;
 mod programs;
 mod refusals;
 mod replicas;

@@ -76,6 +76,10 @@ pub struct UpArguments {
     /// Asked for images before Docker Hub: `https://mirror.example`. May be given several times.
     #[arg(long = "registry-mirror", value_name = "URL")]
     pub registry_mirrors: Vec<String>,
+    /// An image archive, as `docker save` writes it, to load if the cell has no images yet. May be
+    /// given several times.
+    #[arg(long, value_name = "ARCHIVE")]
+    pub preload: Vec<PathBuf>,
     /// Go to the background once all is ready.
     #[arg(long)]
     pub detach: bool,
@@ -161,6 +165,9 @@ impl UpArguments {
         }
         if self.host_memory_mib.is_some_and(|mib| mib < 128) {
             bail!("--host-memory-mib must be at least 128");
+        }
+        if let Some(archive) = self.preload.iter().find(|archive| !archive.is_file()) {
+            bail!("--preload {}: no such file", archive.display());
         }
         uplinks::check(&self.uplinks)
     }

@@ -26,6 +26,7 @@ mod members;
 mod network;
 mod plan;
 mod ports;
+mod preload;
 pub mod progress;
 mod resolver;
 mod shell;
@@ -80,7 +81,7 @@ pub async fn up(arguments: UpArguments, log_format: LogFormat) -> Result<()> {
         undo(run, &mut progress).await;
         return Err(error);
     }
-    summary::print(&state, &run.cell, run.adopted);
+    summary::print(&state, &run.cell, run.adopted, !arguments.preload.is_empty());
     if arguments.detach {
         drop(lock);
         return detach(&state).await;
@@ -319,8 +320,16 @@ async fn start(run: &mut Run, arguments: &UpArguments, progress: &mut Progress) 
     share.note.iter().for_each(|note| progress.note(note));
 
     let Run { cell, members, .. } = run;
+    let ready = async {
+        api::wait_ready(cell, READY_LIMIT, progress).await?;
+        if !arguments.preload.is_empty() {
+            progress.begin("images");
+            progress.done(preload::load_all(cell, &arguments.preload).await?);
+        }
+        Ok(())
+    };
     tokio::select! {
-        ready = api::wait_ready(cell, READY_LIMIT, progress) => ready,
+        ready = ready => ready,
         loss = members.first_loss(cell) => Err(loss),
     }
 }

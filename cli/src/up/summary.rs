@@ -5,12 +5,12 @@ use super::tools;
 use std::io::Write;
 use std::path::Path;
 
-pub fn print(state: &Path, cell: &CellFile, adopted: usize) {
+pub fn print(state: &Path, cell: &CellFile, adopted: usize, has_images: bool) {
     // A closed stdout must not end the cell.
-    let _gone = std::io::stdout().write_all(text(state, cell, adopted).as_bytes());
+    let _gone = std::io::stdout().write_all(text(state, cell, adopted, has_images).as_bytes());
 }
 
-fn text(state: &Path, cell: &CellFile, adopted: usize) -> String {
+fn text(state: &Path, cell: &CellFile, adopted: usize, has_images: bool) -> String {
     let mut docker = cell.addresses("docker");
     let mut api = cell.addresses("api");
     let first = docker.next().map_or_else(String::new, |address| format!("tcp://{address}"));
@@ -36,10 +36,12 @@ fn text(state: &Path, cell: &CellFile, adopted: usize) -> String {
         "  # all processes, addresses and logs: {}\n",
         CellFile::path(state).display()
     ));
+    text.push_str("\nTry, in another terminal after these exports:\n");
+    if !has_images {
+        text.push_str("  docker pull busybox    # or `docker load` an archive of `docker save`\n");
+    }
     text.push_str(&format!(
-        "\nTry, in another terminal after these exports:\n\
-         \x20 docker load -i busybox.tar    # `cargo xtask images` makes it; any archive of `docker save`\n\
-         \x20 docker run --rm busybox uname -r\n\
+        "  docker run --rm busybox uname -r\n\
          \x20 docker run -d -p 8080:80 busybox httpd -f -h /etc    # see localhost:8080/hosts\n\
          \x20 {} get hosts\n",
         program()
