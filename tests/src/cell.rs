@@ -9,7 +9,7 @@ use std::time::Duration;
 use serde_json::Value;
 
 use crate::docker::Docker;
-use crate::{abandoned, from_environment, is_long, wait};
+use crate::{abandoned, claims, from_environment, is_long, wait};
 
 /// Of each log, for a test that failed.
 const LAST_COMPLAINTS: usize = 8;
@@ -279,7 +279,7 @@ impl Cell {
 
 impl Drop for Cell {
     fn drop(&mut self) {
-        if std::thread::panicking() {
+        if std::thread::panicking() || claims::any_failed() {
             self.print_complaints();
         }
         // Not from_environment: a destructor must not panic.

@@ -3,6 +3,7 @@
 
 mod abandoned;
 pub mod cell;
+pub mod claims;
 pub mod command_line;
 pub mod database;
 pub mod dhcp;

@@ -6,15 +6,13 @@ use std::io::Write as _;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::time::Duration;
 
+use berth_tests::claims::{Claims, claim};
 use berth_tests::install::{Install, REPLICAS, berth, refused, text};
 use berth_tests::wait;
 
-fn claim(what: &str) {
-    eprintln!("-- {what}");
-}
-
 #[test]
 fn beyond_loopback_everybody_shows_who_they_are_and_what_is_revoked_opens_nothing() {
+    let _claims = Claims::begin();
     let mut cell = Install::new(18_400);
 
     claim("a listener beyond loopback without TLS is refused before anything starts");

@@ -11,6 +11,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use berth_tests::cell::{Cell, files_below};
+use berth_tests::claims::{Claims, claim};
 use berth_tests::command_line::{self, host_of};
 use berth_tests::hosts::Host;
 use berth_tests::islands::ran_as_root;
@@ -33,11 +34,6 @@ fn rounds() -> usize {
     if is_long() { 5 } else { 1 }
 }
 
-/// Names what is shown, so that a failure says how far the story went.
-fn claim(what: &str) {
-    eprintln!("-- {what}");
-}
-
 struct Story {
     cell: Cell,
     hosts: Vec<Host>,
@@ -55,6 +51,7 @@ fn what_a_lost_host_ran_goes_on_elsewhere_and_never_twice() {
     if ran_as_root("what_a_lost_host_ran_goes_on_elsewhere_and_never_twice") {
         return;
     }
+    let _claims = Claims::begin();
     let mut cell = Cell::up_with("ha", PORT_BASE, &["--replicas", "1", "--ports-at-hosts"]);
     let id = redis::create(&cell, "db", PORT);
     cell.docker(1).ok(&["start", "db"]);

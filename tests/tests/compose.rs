@@ -6,6 +6,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use berth_tests::cell::Cell;
+use berth_tests::claims::{Claims, claim};
 use berth_tests::docker::Docker;
 use berth_tests::{command_line, from_environment, shell, wait};
 
@@ -53,13 +54,9 @@ volumes:
   tables: {}
 "#;
 
-/// Names what is shown, so that a failure says how far the story went.
-fn claim(what: &str) {
-    eprintln!("-- {what}");
-}
-
 #[test]
 fn compose_brings_up_services_that_find_each_other() {
+    let _claims = Claims::begin();
     let mut cell = Cell::up("cp", 26400);
     let docker = cell.docker(1);
     for image in ["busybox", "nginx", "redis", "postgres"] {

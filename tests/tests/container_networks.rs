@@ -6,6 +6,7 @@ use std::net::{Ipv4Addr, TcpStream};
 use std::time::Duration;
 
 use berth_tests::cell::{Cell, few_starts};
+use berth_tests::claims::{Claims, claim};
 use berth_tests::dhcp::DhcpServer;
 use berth_tests::docker::Docker;
 use berth_tests::islands::ran_as_root;
@@ -15,13 +16,9 @@ use berth_tests::{command_line, leftovers, shell, wait};
 /// The building's router; here it is the outside.
 const ROUTER: &str = "10.7.0.1";
 
-/// Names what is shown, so that a failure says how far the story went.
-fn claim(what: &str) {
-    eprintln!("-- {what}");
-}
-
 #[test]
 fn container_vms_have_addresses_in_the_building() {
+    let _claims = Claims::begin();
     if !ran_as_root("container_vms_have_addresses_in_the_building") {
         story("cs", 27000, "switch", &["scheduler", "node", "keeper"]);
     }
@@ -29,6 +26,7 @@ fn container_vms_have_addresses_in_the_building() {
 
 #[test]
 fn with_the_kernel_no_process_is_needed_for_them() {
+    let _claims = Claims::begin();
     if !ran_as_root("with_the_kernel_no_process_is_needed_for_them") {
         story("ck", 27100, "kernel", &["scheduler", "node", "keeper", "switch"]);
     }

@@ -5,6 +5,7 @@ use std::process::{Child, Command};
 use std::time::Duration;
 
 use berth_tests::cell::Cell;
+use berth_tests::claims::{Claims, claim};
 use berth_tests::docker::{Docker, Outcome, finish, spawn};
 use berth_tests::{is_long, leftovers, wait};
 
@@ -22,13 +23,9 @@ fn crowd() -> Crowd {
     }
 }
 
-/// Names what is shown, so that a failure says how far the story went.
-fn claim(what: &str) {
-    eprintln!("-- {what}");
-}
-
 #[test]
 fn a_crowd_comes_and_goes() {
+    let _claims = Claims::begin();
     let cell = Cell::up("cr", 24300);
     let docker = cell.docker(1);
     docker.ok(&["load", "-i", Cell::image_archive("busybox").to_str().expect("a text path")]);

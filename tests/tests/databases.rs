@@ -7,6 +7,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use berth_tests::cell::Cell;
+use berth_tests::claims::{Claims, claim};
 use berth_tests::command_line::host_of;
 use berth_tests::database::{self, ask, run_database};
 use berth_tests::docker::{Docker, finish};
@@ -19,11 +20,6 @@ const COUNT: &str = "yes 'insert into told default values returning n;' | stdbuf
 /// How often the power is cut; with `BERTH_LONG=1` as often as it must be to mean something.
 fn cuts() -> usize {
     by_length(1, 50)
-}
-
-/// Names what is shown, so that a failure says how far the story went.
-fn claim(what: &str) {
-    eprintln!("-- {what}");
 }
 
 /// Has the database work until some commits were told, then calls `end`, which is to end its container; answers
@@ -63,6 +59,7 @@ fn check(docker: &Docker, told: &BTreeSet<u64>) {
 
 #[test]
 fn no_commit_that_was_told_is_lost() {
+    let _claims = Claims::begin();
     let cell = Cell::up_with("dc", 26100, &["--hosts", "2", "--replicas", "1"]);
     let docker = cell.docker(1);
     docker.ok(&["load", "-i", Cell::image_archive("postgres").to_str().expect("a text path")]);

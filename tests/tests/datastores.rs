@@ -5,16 +5,13 @@ use std::path::Path;
 use std::time::Duration;
 
 use berth_tests::cell::Cell;
+use berth_tests::claims::{Claims, claim};
 use berth_tests::tmpfs::{ReadOnly, Tmpfs};
 use berth_tests::{command_line, leftovers, wait};
 use serde_json::Value;
 
 const SHARED: &str = "shared";
 const FORGET: [&str; 3] = ["datastore", "forget", SHARED];
-
-fn claim(what: &str) {
-    eprintln!("-- {what}");
-}
 
 /// Has the shared datastore lie there, or nowhere.
 fn put(state: &Path, at: Option<&Path>) {
@@ -44,6 +41,7 @@ fn run(cell: &Cell, name: &str) -> Value {
 
 #[test]
 fn a_datastore_in_trouble_is_alarmed_and_placed_around_until_it_is_back_or_forgotten() {
+    let _claims = Claims::begin();
     // Before the cell, so that both are there after it. Large, so that it raises no alarm of its own.
     let files = Tmpfs::mount(64 << 10);
     let read_only = ReadOnly::view(files.path());

@@ -4,25 +4,22 @@
 use std::time::Duration;
 
 use berth_tests::cell::Cell;
+use berth_tests::claims::{Claims, claim, independently};
 use berth_tests::docker::Docker;
 use berth_tests::wait;
 
-/// Names what is shown, so that a failure says how far the story went.
-fn claim(what: &str) {
-    eprintln!("-- {what}");
-}
-
 #[test]
 fn a_container_gets_what_it_asks_for() {
+    let _claims = Claims::begin();
     let cell = Cell::up("eng", 23000);
     let docker = cell.docker(1);
     docker.ok(&["load", "-i", Cell::image_archive("busybox").to_str().expect("a text path")]);
-    the_kernel_obeys(&docker);
-    an_init_reaps(&docker);
-    health_is_checked(&docker);
-    what_runs_is_updated(&docker);
-    policies_hold(&docker, &cell);
-    files_of_stopped_ones_are_there(&docker);
+    independently(|| the_kernel_obeys(&docker));
+    independently(|| an_init_reaps(&docker));
+    independently(|| health_is_checked(&docker));
+    independently(|| what_runs_is_updated(&docker));
+    independently(|| policies_hold(&docker, &cell));
+    independently(|| files_of_stopped_ones_are_there(&docker));
 }
 
 fn the_kernel_obeys(docker: &Docker) {

@@ -6,17 +6,14 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use berth_tests::cell::Cell;
+use berth_tests::claims::{Claims, claim, independently};
 use berth_tests::docker::{Docker, finish};
 use berth_tests::{from_environment, wait};
 use serde_json::Value;
 
-/// Names what is shown, so that a failure says how far the story went.
-fn claim(what: &str) {
-    eprintln!("-- {what}");
-}
-
 #[test]
 fn docker_runs_containers_as_virtual_machines_on_three_hosts() {
+    let _claims = Claims::begin();
     // As a user's cell is; the other tests save time on both.
     let cell = Cell::up_with("fl", 17100, &["--accelerator", "probe", "--spares", "8"]);
     let docker = cell.docker(1);
@@ -31,13 +28,13 @@ fn docker_runs_containers_as_virtual_machines_on_three_hosts() {
     let images: BTreeSet<&str> = images.lines().collect();
     assert_eq!(images, BTreeSet::from(["busybox:latest", "redis:latest", "nginx:latest"]));
 
-    a_container_has_its_own_kernel(&docker);
-    output_input_and_exit_codes_come_through(&docker);
-    options_of_run_are_honoured(&docker);
-    a_terminal_has_a_size_and_follows_it(&docker);
-    services_answer_inside(&docker);
-    a_detached_container_lives_its_life(&docker);
-    ten_containers_spread_over_three_hosts(&cell);
+    independently(|| a_container_has_its_own_kernel(&docker));
+    independently(|| output_input_and_exit_codes_come_through(&docker));
+    independently(|| options_of_run_are_honoured(&docker));
+    independently(|| a_terminal_has_a_size_and_follows_it(&docker));
+    independently(|| services_answer_inside(&docker));
+    independently(|| a_detached_container_lives_its_life(&docker));
+    independently(|| ten_containers_spread_over_three_hosts(&cell));
 }
 
 fn a_container_has_its_own_kernel(docker: &Docker) {

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use berth_tests::cell::{Cell, fetch, few_starts};
+use berth_tests::claims::{Claims, claim};
 use berth_tests::docker::Docker;
 use berth_tests::exposition::Targets;
 use berth_tests::tmpfs::{Tmpfs, put_datastores_on};
@@ -13,12 +14,9 @@ use serde_json::Value;
 /// Far beyond this machine's memory, and never filled: room for what placement reckons with.
 const ROOMY_MIB: u64 = 64 << 10;
 
-fn claim(what: &str) {
-    eprintln!("-- {what}");
-}
-
 #[test]
 fn a_full_disk_says_so_halts_nobody_for_good_and_leaves_nothing() {
+    let _claims = Claims::begin();
     // Before the cell, so that it is unmounted after it.
     let disk = Tmpfs::mount(ROOMY_MIB);
     let cell =

@@ -5,27 +5,24 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use berth_tests::cell::{Cell, few_starts};
+use berth_tests::claims::{Claims, claim, independently};
 use berth_tests::docker::{Docker, finish};
 use berth_tests::wait;
 
-/// Names what is shown, so that a failure says how far the story went.
-fn claim(what: &str) {
-    eprintln!("-- {what}");
-}
-
 #[test]
 fn a_running_container_can_be_worked_with() {
+    let _claims = Claims::begin();
     let cell = Cell::up_with("in", 17300, few_starts());
     let docker = cell.docker(1);
     docker.ok(&["load", "-i", Cell::image_archive("busybox").to_str().expect("a text path")]);
     let script = "trap 'exit 3' TERM; while :; do sleep 1; done";
     docker.ok(&["run", "-d", "--name", "box", "-e", "A=1", "busybox", "sh", "-c", script]);
 
-    processes_run_beside_the_main_one(&docker, &cell.docker(2));
-    a_terminal_is_one(&docker);
-    a_hundred_at_once(&docker);
-    files_go_in_and_out(&docker);
-    it_is_looked_at(&docker);
+    independently(|| processes_run_beside_the_main_one(&docker, &cell.docker(2)));
+    independently(|| a_terminal_is_one(&docker));
+    independently(|| a_hundred_at_once(&docker));
+    independently(|| files_go_in_and_out(&docker));
+    independently(|| it_is_looked_at(&docker));
     it_is_paused_and_renamed(&docker);
 
     claim("what runs beside the main process ends with it");

@@ -7,6 +7,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use berth_tests::cell::{Cell, few_starts};
+use berth_tests::claims::{Claims, claim};
 use berth_tests::docker::{Docker, finish, spawn};
 use berth_tests::islands::ran_as_root;
 use berth_tests::{by_length, command_line, leftovers, shell, wait};
@@ -19,13 +20,9 @@ const JOINED: usize = 16;
 /// Interfaces that a host of a cell has without any network.
 const OWN: [&str; 2] = ["eth0", "lo"];
 
-/// Names what is shown, so that a failure says how far the story went.
-fn claim(what: &str) {
-    eprintln!("-- {what}");
-}
-
 #[test]
 fn a_thousand_networks_come_and_go() {
+    let _claims = Claims::begin();
     if !ran_as_root("a_thousand_networks_come_and_go") {
         story("mn", 27200, "switch");
     }
@@ -33,6 +30,7 @@ fn a_thousand_networks_come_and_go() {
 
 #[test]
 fn the_kernel_keeps_nothing_of_a_thousand_networks() {
+    let _claims = Claims::begin();
     if !ran_as_root("the_kernel_keeps_nothing_of_a_thousand_networks") {
         story("mk", 27300, "kernel");
     }

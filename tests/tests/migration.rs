@@ -10,6 +10,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use berth_tests::cell::Cell;
+use berth_tests::claims::{Claims, claim};
 use berth_tests::command_line::{self, host_of};
 use berth_tests::docker::Docker;
 use berth_tests::hosts::Host;
@@ -25,11 +26,6 @@ const LIMIT: Duration = Duration::from_secs(60);
 
 fn rounds(long: usize) -> usize {
     by_length(3, long)
-}
-
-/// Names what is shown, so that a failure says how far the story went.
-fn claim(what: &str) {
-    eprintln!("-- {what}");
 }
 
 struct Story {
@@ -51,6 +47,7 @@ fn a_container_vm_moves_and_its_clients_lose_nothing() {
     if ran_as_root("a_container_vm_moves_and_its_clients_lose_nothing") {
         return;
     }
+    let _claims = Claims::begin();
     let cell = Cell::up_with("mg", PORT_BASE, &["--ports-at-hosts"]);
     redis::create(&cell, "db", PORT);
     let leader = cell.leader();

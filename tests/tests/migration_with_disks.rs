@@ -8,6 +8,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use berth_tests::cell::{Cell, few_starts, files_below};
+use berth_tests::claims::{Claims, claim};
 use berth_tests::command_line::{self, host_of};
 use berth_tests::docker::finish;
 use berth_tests::tmpfs::Tmpfs;
@@ -33,16 +34,13 @@ const SCRIPT: &str = "going=true; trap going=false TERM; \
 const CHECK: &str = "for d in / /data; do for i in 1 2 3 4 5 6 7 8; do cat /tmp/piece; done \
     | cmp - $d/large || exit 1; done; cmp /count /data/count && cat /count";
 
-fn claim(what: &str) {
-    eprintln!("-- {what}");
-}
-
 struct Story {
     cell: Cell,
 }
 
 #[test]
 fn a_container_vm_takes_its_disks_along_and_leaves_nothing_behind() {
+    let _claims = Claims::begin();
     // Before the cell, so that they are unmounted after it.
     let disks = HOSTS.map(|_| Tmpfs::mount(ROOMY_MIB));
     let arguments = [&["--replicas", "1", "--hosts", "2"], few_starts()].concat();

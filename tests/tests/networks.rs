@@ -7,6 +7,7 @@ use std::net::{Ipv4Addr, UdpSocket};
 use std::time::Duration;
 
 use berth_tests::cell::Cell;
+use berth_tests::claims::{Claims, claim, independently};
 use berth_tests::docker::{Docker, finish, spawn};
 use berth_tests::exposition::Targets;
 use berth_tests::islands::{ip, ran_as_root};
@@ -46,11 +47,6 @@ fn ask_all(seconds: u32) -> String {
     format!("for who; do echo hostname | nc -w {seconds} $who 7 2>/dev/null & done; wait")
 }
 
-/// Names what is shown, so that a failure says how far the story went.
-fn claim(what: &str) {
-    eprintln!("-- {what}");
-}
-
 /// What each part of the story needs.
 struct Story {
     outside: Outside,
@@ -63,6 +59,7 @@ struct Story {
 
 #[test]
 fn networks_reach_over_hosts_and_no_further() {
+    let _claims = Claims::begin();
     if !ran_as_root("networks_reach_over_hosts_and_no_further") {
         story("nw", 26300, &[]);
     }
@@ -70,6 +67,7 @@ fn networks_reach_over_hosts_and_no_further() {
 
 #[test]
 fn networks_that_the_kernel_carries_reach_as_far() {
+    let _claims = Claims::begin();
     if !ran_as_root("networks_that_the_kernel_carries_reach_as_far") {
         story("nk", 26500, &["kernel"]);
     }
@@ -77,6 +75,7 @@ fn networks_that_the_kernel_carries_reach_as_far() {
 
 #[test]
 fn hosts_with_different_drivers_share_networks() {
+    let _claims = Claims::begin();
     if !ran_as_root("hosts_with_different_drivers_share_networks") {
         story("nm", 26600, &["kernel", "switch"]);
     }
@@ -112,22 +111,22 @@ fn story(name: &str, port_base: u16, drivers: &[&str]) {
         story.run(name, &[&["--network", network][..], more.as_slice()].concat(), Some(host));
     }
 
-    story.the_kernel_carries_what_it_was_given(drivers.contains(&"kernel"));
-    story.guests_reach_their_own_networks();
-    story.each_host_serves_a_published_port();
-    story.ports_that_are_drawn_lead_to_their_guests();
+    independently(|| story.the_kernel_carries_what_it_was_given(drivers.contains(&"kernel")));
+    independently(|| story.guests_reach_their_own_networks());
+    independently(|| story.each_host_serves_a_published_port());
+    independently(|| story.ports_that_are_drawn_lead_to_their_guests());
     // The rest has been told for each driver alone.
     if is_mixed && !is_long() {
         return;
     }
-    story.nothing_else_answers_a_guest();
-    story.who_is_disguised_is_not_heard();
+    independently(|| story.nothing_else_answers_a_guest());
+    independently(|| story.who_is_disguised_is_not_heard());
     story.a_transfer_outlives_what_carries_it(name);
-    story.a_port_follows_its_container();
-    story.a_datagram_comes_through_a_port_and_is_answered();
+    independently(|| story.a_port_follows_its_container());
+    independently(|| story.a_datagram_comes_through_a_port_and_is_answered());
     story.nobody_else_is_needed();
     story.networks_are_apart_as_before();
-    story.with_ipv6_they_reach_each_other_by_that();
+    independently(|| story.with_ipv6_they_reach_each_other_by_that());
 
     claim("nothing of them is left");
     let names = GUESTS.map(|(name, ..)| name);

@@ -6,29 +6,27 @@ use std::process::Command;
 use std::time::Duration;
 
 use berth_tests::cell::Cell;
+use berth_tests::claims::{Claims, claim, independently};
 use berth_tests::docker::{Docker, Outcome};
 use berth_tests::{command_line, wait};
 use serde_json::Value;
 
-fn claim(what: &str) {
-    eprintln!("-- {what}");
-}
-
 #[test]
 fn an_operator_rules_where_container_vms_go_and_hears_why_not() {
+    let _claims = Claims::begin();
     let cell = Cell::up("pl", 18300);
     let docker = cell.docker(1);
     let archive = Cell::image_archive("busybox");
     docker.ok(&["load", "-i", archive.to_str().expect("a text path")]);
 
-    rules(&cell, &docker);
-    reservations(&cell);
-    quotas(&cell, &docker);
-    names(&cell);
-    preemption(&cell);
-    failover_capacity(&cell);
-    questions(&cell);
-    events(&cell);
+    independently(|| rules(&cell, &docker));
+    independently(|| reservations(&cell));
+    independently(|| quotas(&cell, &docker));
+    independently(|| names(&cell));
+    independently(|| preemption(&cell));
+    independently(|| failover_capacity(&cell));
+    independently(|| questions(&cell));
+    independently(|| events(&cell));
 }
 
 fn rules(cell: &Cell, docker: &Docker) {

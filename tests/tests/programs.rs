@@ -1,13 +1,9 @@
 //! Well-known programs out of Debian's packages run their own benchmarks and self-tests in real guests.
 
 use berth_tests::cell::Cell;
+use berth_tests::claims::{Claims, claim};
 
 const SMALL: [&str; 4] = ["--hosts", "1", "--replicas", "1"];
-
-/// Names what is shown, so that a failure says how far the story went.
-fn claim(what: &str) {
-    eprintln!("-- {what}");
-}
 
 /// What `script` prints in a container of the image. Neither loading nor running is given a time: the images
 /// are large, and a translated guest is slow.
@@ -35,6 +31,7 @@ fn require(said: &str, wanted: &[&str]) {
 
 #[test]
 fn servers_withstand_their_benchmarks() {
+    let _claims = Claims::begin();
     let cell = Cell::up_with("sb", 24600, &SMALL);
 
     claim("redis-benchmark");
@@ -60,6 +57,7 @@ fn servers_withstand_their_benchmarks() {
 
 #[test]
 fn languages_pass_their_own_tests() {
+    let _claims = Claims::begin();
     let cell = Cell::up_with("lt", 24700, &SMALL);
 
     claim("python's tests of the kernel and of its libraries");

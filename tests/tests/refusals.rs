@@ -5,15 +5,13 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use berth_tests::cell::{Cell, files_below};
+use berth_tests::claims::{Claims, claim};
 use berth_tests::docker::{Docker, Outcome, finish};
 use berth_tests::{from_environment, leftovers};
 
-fn claim(what: &str) {
-    eprintln!("-- {what}");
-}
-
 #[test]
 fn what_cannot_be_done_is_refused_by_name_and_leaves_nothing() {
+    let _claims = Claims::begin();
     let cell = Cell::up_with("rf", 17500, &["--spares", "0"]);
     let docker = cell.docker(2);
     let archive = Cell::image_archive("busybox");

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
 
+use berth_tests::claims::{Claims, claim};
 use berth_tests::install::{Install, berth, refused, text};
 use berth_tests::wait;
 use berth_wire::hello::Hello;
@@ -13,12 +14,9 @@ use berth_wire::tls::{Role, Tls, TlsFiles};
 const HOST: &str = "host-00000000000000000000000000000001";
 const PATIENCE: Duration = Duration::from_secs(60);
 
-fn claim(what: &str) {
-    eprintln!("-- {what}");
-}
-
 #[test]
 fn a_lost_key_opens_no_listener_and_its_holder_comes_back_with_another() {
+    let _claims = Claims::begin();
     let mut cell = Install::new(18_600);
     let node = copy(&cell.certify("node", HOST));
     let scheduler = copy(&cell.path("own-scheduler-3/scheduler-3"));

@@ -8,6 +8,7 @@ use std::process::Child;
 use std::time::Duration;
 
 use berth_tests::cell::{Cell, files_below};
+use berth_tests::claims::{Claims, claim};
 use berth_tests::docker::{Docker, finish, spawn};
 use berth_tests::{leftovers, wait};
 
@@ -27,13 +28,9 @@ fn duration() -> Duration {
     Duration::from_secs(seconds.unwrap_or(15))
 }
 
-/// Names what is shown, so that a failure says how far the story went.
-fn claim(what: &str) {
-    eprintln!("-- {what}");
-}
-
 #[test]
 fn a_long_life_leaves_the_cell_as_it_was() {
+    let _claims = Claims::begin();
     let cell = Cell::up_with("so", 24800, &["--hosts", "2"]);
     let doors = [1, 2, 3].map(|replica| cell.docker(replica));
     doors[0].ok(&["load", "-i", Cell::image_archive("busybox").to_str().expect("a text path")]);

@@ -7,6 +7,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use berth_tests::cell::{Cell, few_starts};
+use berth_tests::claims::{Claims, claim};
 use berth_tests::docker::{Docker, finish, spawn};
 use berth_tests::islands::{Door, ip, ran_as_root};
 use berth_tests::outside::{Outside, doors_that_answer, own_doors};
@@ -58,13 +59,9 @@ for my $at (@ARGV) {
 }
 1 while wait > 0;"#;
 
-/// Names what is shown, so that a failure says how far the story went.
-fn claim(what: &str) {
-    eprintln!("-- {what}");
-}
-
 #[test]
 fn each_trust_level_lets_begin_whom_it_says() {
+    let _claims = Claims::begin();
     if !ran_as_root("each_trust_level_lets_begin_whom_it_says") {
         levels("ts", 26700, "switch");
     }
@@ -72,6 +69,7 @@ fn each_trust_level_lets_begin_whom_it_says() {
 
 #[test]
 fn the_kernel_holds_trust_levels_as_well() {
+    let _claims = Claims::begin();
     if !ran_as_root("the_kernel_holds_trust_levels_as_well") {
         levels("tk", 26800, "kernel");
     }
@@ -259,6 +257,7 @@ fn no_container_reaches_hosts_or_schedulers() {
     if ran_as_root("no_container_reaches_hosts_or_schedulers") {
         return;
     }
+    let _claims = Claims::begin();
     let cell = Cell::up_with("pr", 26900, &["--cluster", "default", "--cluster", "other"]);
     let outside = Outside::make(&cell);
     outside.answer();

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
 use berth_tests::cell::{Cell, files_below};
+use berth_tests::claims::{Claims, claim, independently};
 use berth_tests::command_line::host_of;
 use berth_tests::database::{self, ask, run_database, transactions};
 use berth_tests::docker::Docker;
@@ -17,11 +18,6 @@ const STORE: &str = "backups";
 /// Checks what the runs before have synced, then goes on with it.
 const COUNT: &str = "touch /data/log; n=$(wc -l < /data/log); seq $n | cmp - /data/log && echo found $n; \
                      while :; do n=$((n+1)); echo $n >> /data/log; sync; echo $n; done";
-
-/// Names what is shown, so that a failure says how far the story went.
-fn claim(what: &str) {
-    eprintln!("-- {what}");
-}
 
 fn load(docker: &Docker, image: &str) {
     docker.ok(&["load", "-i", Cell::image_archive(image).to_str().expect("a text path")]);
@@ -89,6 +85,7 @@ fn back_up(cell: &Cell, name: &str) -> String {
 
 #[test]
 fn a_database_is_backed_up_while_it_works() {
+    let _claims = Claims::begin();
     let cell = Cell::up_with("vj", 25600, &["--hosts", "2"]);
     let docker = cell.docker(1);
     load(&docker, "postgres");
@@ -146,13 +143,14 @@ fn a_database_is_backed_up_while_it_works() {
 
 #[test]
 fn volumes_move_and_lose_nothing() {
+    let _claims = Claims::begin();
     let cell = Cell::up_with("vm", 25700, &["--hosts", "2", "--replicas", "1"]);
     let docker = cell.docker(1);
     load(&docker, "busybox");
-    a_move_under_a_writer_loses_nothing(&cell, &docker);
-    a_move_that_is_cancelled_changes_nothing(&cell, &docker);
-    a_drain_leaves_nothing_without_a_word(&cell, &docker);
-    a_schedule_keeps_so_many(&cell, &docker);
+    independently(|| a_move_under_a_writer_loses_nothing(&cell, &docker));
+    independently(|| a_move_that_is_cancelled_changes_nothing(&cell, &docker));
+    independently(|| a_drain_leaves_nothing_without_a_word(&cell, &docker));
+    independently(|| a_schedule_keeps_so_many(&cell, &docker));
 }
 
 /// Of the container that counts: how many lines its newest run found and how many there are now. `runs` is

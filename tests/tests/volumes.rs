@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use berth_tests::cell::Cell;
+use berth_tests::claims::{Claims, claim, independently};
 use berth_tests::docker::{Docker, finish, spawn};
 use berth_tests::{by_length, command_line, leftovers, wait};
 
@@ -12,11 +13,6 @@ const SMALL: [&str; 4] = ["--hosts", "1", "--replicas", "1"];
 const NAMES: [&str; 2] = ["one", "two"];
 /// Where each may run, so that every change of turns is one of hosts.
 const HOSTS: [&str; 2] = ["h1", "h2"];
-
-/// Names what is shown, so that a failure says how far the story went.
-fn claim(what: &str) {
-    eprintln!("-- {what}");
-}
 
 fn load(docker: &Docker, image: &str) {
     docker.ok(&["load", "-i", Cell::image_archive(image).to_str().expect("a text path")]);
@@ -58,6 +54,7 @@ fn race(cell: &Cell, rounds: usize, look: impl Fn(&str, usize)) {
 
 #[test]
 fn of_two_that_start_at_once_on_two_hosts_one_has_the_volume() {
+    let _claims = Claims::begin();
     let cell = Cell::up_with("vr", 24900, &["--hypervisor", "simulated"]);
     let docker = cell.docker(3);
     load(&docker, "busybox");
@@ -67,14 +64,15 @@ fn of_two_that_start_at_once_on_two_hosts_one_has_the_volume() {
 
 #[test]
 fn what_is_on_a_volume_stays() {
+    let _claims = Claims::begin();
     let cell = Cell::up("vo", 25000);
     let docker = cell.docker(1);
     load(&docker, "busybox");
-    volumes_are_listed_and_removed(&docker);
-    one_writes_or_several_read(&docker);
-    hosts_write_in_turn(&cell, &docker);
-    power_cuts_lose_nothing_that_was_synced(&cell, &docker);
-    it_grows_under_its_container(&cell, &docker);
+    independently(|| volumes_are_listed_and_removed(&docker));
+    independently(|| one_writes_or_several_read(&docker));
+    independently(|| hosts_write_in_turn(&cell, &docker));
+    independently(|| power_cuts_lose_nothing_that_was_synced(&cell, &docker));
+    independently(|| it_grows_under_its_container(&cell, &docker));
 
     claim("nothing of them is left");
     let names = docker.ok(&["volume", "ls", "-q"]);
@@ -209,6 +207,7 @@ fn it_grows_under_its_container(cell: &Cell, docker: &Docker) {
 
 #[test]
 fn a_volume_is_adopted_by_another_cell() {
+    let _claims = Claims::begin();
     let (first, second) = (Cell::up_with("va", 25100, &SMALL), Cell::up_with("vb", 25200, &SMALL));
     let [old, new] = [&first, &second].map(|cell| cell.docker(1));
     for docker in [&old, &new] {

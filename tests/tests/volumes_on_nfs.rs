@@ -5,21 +5,18 @@ use std::os::unix::fs::MetadataExt as _;
 use std::time::Duration;
 
 use berth_tests::cell::Cell;
+use berth_tests::claims::{Claims, claim};
 use berth_tests::docker::Docker;
 use berth_tests::islands::ran_as_root;
 use berth_tests::nfs::NfsServer;
 use berth_tests::{command_line, leftovers, wait};
-
-/// Names what is shown, so that a failure says how far the story went.
-fn claim(what: &str) {
-    eprintln!("-- {what}");
-}
 
 #[test]
 fn containers_share_a_volume_on_nfs_and_outlive_its_server() {
     if ran_as_root("containers_share_a_volume_on_nfs_and_outlive_its_server") {
         return;
     }
+    let _claims = Claims::begin();
     let cell = Cell::up_with("nf", 25300, &["--hosts", "2", "--replicas", "1"]);
     let server = NfsServer::start(&cell);
     let docker = cell.docker(1);
