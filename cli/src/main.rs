@@ -15,6 +15,7 @@ use logging::LogFormat;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
+#[cfg(feature = "jemalloc")]
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
@@ -129,13 +130,22 @@ enum Verb {
         verb: verbs::token::Verb,
     },
     Join(verbs::join::Arguments),
+    #[cfg(feature = "bench")]
     Bench {
         #[command(subcommand)]
         case: verbs::bench::Case,
     },
+    #[cfg(feature = "bench")]
     Simulate {
         #[command(subcommand)]
         case: verbs::simulate::Case,
+    },
+    /// Benchmarks and simulators; not in this build.
+    #[cfg(not(feature = "bench"))]
+    #[command(visible_alias = "simulate")]
+    Bench {
+        #[arg(trailing_var_arg = true, allow_hyphen_values = true, hide = true)]
+        arguments: Vec<std::ffi::OsString>,
     },
     /// Print version and build.
     Version,
@@ -262,8 +272,15 @@ fn run(arguments: Arguments) -> Result<()> {
         Verb::Ca { verb: asked } => verb(start_logging("warn"), ca::run(asked)),
         Verb::Token { verb: token } => verb(start_logging("warn"), verbs::token::run(token)),
         Verb::Join(arguments) => verb(start_logging("warn"), verbs::join::run(arguments)),
+        #[cfg(feature = "bench")]
         Verb::Bench { case } => verb(start_logging("warn"), verbs::bench::run(case)),
+        #[cfg(feature = "bench")]
         Verb::Simulate { case } => verb(start_logging("off"), verbs::simulate::run(case)),
+        #[cfg(not(feature = "bench"))]
+        Verb::Bench { .. } => anyhow::bail!(
+            "this build has no benchmarks or simulators; `cargo build --release --package berth` \
+             builds target/release/berth with them"
+        ),
         Verb::Version => verbs::output::line(&version()),
     }
 }

@@ -1,6 +1,6 @@
 //! Bugs on purpose, to see whether the simulator finds them.
 //!
-//! Promises: without feature `planted`, which only tests of `simulate` switch on, [`is`] is a
+//! Promises: without feature `planted`, which only development builds switch on, [`is`] is a
 //! constant `false` and nothing of a bug is built. With it, each thread has its own, none at first.
 
 /// One mistake that somebody could make, at the place where it would be made.

@@ -13,9 +13,14 @@ Build steps of berth.
 usage: cargo xtask COMMAND [--no-install] ...
 
 commands:
-  up [ARGUMENTS]           install what is missing, build, and run `berth up ARGUMENTS`
-  test [--long] [FILTERS]  everything that must pass, real guests included; FILTERS are parts of
+  up [--release] [ARGUMENTS]
+                           install what is missing, build, and run `berth up ARGUMENTS` with a busybox
+                           image; --release builds the fully optimised binary, with its benchmarks
+  test [FILTERS]           everything that must pass, real guests included; FILTERS are parts of
                            names of tests
+  test --quick             formatting, lints and the tests without guests
+  test --long [FILTERS]    the same tests with full counts, and more; hours, in the parts listed below
+  test --part PART         one part of --long; may be given several times
   bench-etcd [ARGUMENTS]   build for release and measure writes beside etcd, which is unpacked into
                            the cache; ARGUMENTS are those of `berth bench etcd`, such as --json
   suites [NAME...] [--host tcp://...] [--registry HOST:PORT]
@@ -40,7 +45,7 @@ environment:
 #[derive(Debug, PartialEq, Eq)]
 pub enum Command {
     Help,
-    Up { install: bool, arguments: Vec<OsString> },
+    Up { install: bool, release: bool, arguments: Vec<OsString> },
     Test { install: bool, options: TestOptions },
     BenchEtcd { install: bool, arguments: Vec<OsString> },
     Suites { install: bool, arguments: Vec<OsString> },
@@ -51,10 +56,21 @@ pub enum Command {
 
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct TestOptions {
-    /// Also what takes long: more rounds of the same tests.
-    pub long: bool,
+    pub length: Length,
+    /// Parts of the long run; none means all.
+    pub parts: Vec<String>,
     /// Substrings of test names; none means all.
     pub filters: Vec<String>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Length {
+    /// No guests.
+    Quick,
+    #[default]
+    Ordinary,
+    /// More rounds of the same tests, and those that take long.
+    Long,
 }
 
 impl Command {
@@ -65,8 +81,10 @@ impl Command {
         match name.to_str() {
             Some("help" | "--help" | "-h") => Ok(Command::Help),
             Some("up") => {
+                let (release, rest): (Vec<_>, _) =
+                    rest.into_iter().partition(|argument| argument == "--release");
                 let (install, arguments) = passed_on(rest);
-                Ok(Command::Up { install, arguments })
+                Ok(Command::Up { install, release: !release.is_empty(), arguments })
             }
             Some("bench-etcd") => {
                 let (install, arguments) = passed_on(rest);
@@ -102,15 +120,32 @@ fn passed_on(mut rest: Vec<OsString>) -> (bool, Vec<OsString>) {
 fn test(rest: Vec<OsString>) -> Result<Command> {
     let mut install = true;
     let mut options = TestOptions::default();
-    for argument in rest {
-        let argument = argument.into_string().ok().context("test names are valid UTF-8")?;
+    let (mut quick, mut long) = (false, false);
+    let mut rest = rest.into_iter().map(|argument| argument.into_string().ok());
+    while let Some(argument) = rest.next() {
+        let argument = argument.context("test names are valid UTF-8")?;
         match argument.as_str() {
             NO_INSTALL => install = false,
-            "--long" => options.long = true,
+            "--quick" => quick = true,
+            "--long" => long = true,
+            "--part" => options.parts.push(
+                rest.next()
+                    .flatten()
+                    .context("--part needs a name; `cargo xtask help` lists them")?,
+            ),
             option if option.starts_with('-') => bail!("test: unknown option {option}"),
             _ => options.filters.push(argument),
         }
     }
+    if (quick || !options.parts.is_empty()) && !options.filters.is_empty() {
+        bail!("test: names of tests exclude --quick and --part");
+    }
+    options.length = match (quick, long || !options.parts.is_empty()) {
+        (true, true) => bail!("test: --quick excludes --long and --part"),
+        (true, false) => Length::Quick,
+        (false, true) => Length::Long,
+        (false, false) => Length::Ordinary,
+    };
     Ok(Command::Test { install, options })
 }
 
@@ -139,21 +174,34 @@ mod tests {
         let arguments = vec!["--hosts".into(), "3".into(), "--no-install".into()];
         assert_eq!(
             parse("up --hosts 3 --no-install").unwrap(),
-            Command::Up { install: true, arguments }
+            Command::Up { install: true, release: false, arguments }
         );
         assert_eq!(
-            parse("up --no-install --hosts").unwrap(),
-            Command::Up { install: false, arguments: vec!["--hosts".into()] }
+            parse("up --release --no-install --hosts").unwrap(),
+            Command::Up { install: false, release: true, arguments: vec!["--hosts".into()] }
         );
     }
 
     #[test]
     fn test_takes_filters_and_options_in_any_order() {
-        let options = TestOptions { long: true, filters: vec!["redis".into(), "attach".into()] };
+        let filters = vec!["redis".into(), "attach".into()];
+        let options = TestOptions { length: Length::Long, parts: vec![], filters };
         assert_eq!(
             parse("test redis --long attach --no-install").unwrap(),
             Command::Test { install: false, options }
         );
+    }
+
+    #[test]
+    fn a_part_is_of_the_long_run_and_goes_with_nothing_that_selects_less() {
+        let options =
+            TestOptions { length: Length::Long, parts: vec!["api".into()], filters: vec![] };
+        assert_eq!(parse("test --part api").unwrap(), Command::Test { install: true, options });
+        for wrong in
+            ["--part", "--part api redis", "--part api --quick", "--quick --long", "--quick a"]
+        {
+            assert!(parse(&format!("test {wrong}")).is_err(), "{wrong}");
+        }
     }
 
     #[test]

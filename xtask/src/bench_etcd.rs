@@ -11,6 +11,7 @@ use crate::cargo::{Profile, Workspace};
 use crate::packages::Apt;
 use crate::process::{command, find, succeed};
 use crate::steps::Steps;
+use crate::tools;
 
 const PACKAGE: &str = "etcd-server";
 
@@ -25,6 +26,7 @@ pub fn run(install: bool, arguments: Vec<OsString>) -> Result<()> {
         file.exists().then_some(file).with_context(|| format!("{PACKAGE} brings no etcd"))
     })?;
     let berth = steps.step("berth", "see Cargo's messages above", || {
+        Apt::new(install).ensure(&tools::to_build_release())?;
         Workspace::find()?.build_berth(Profile::Release)
     })?;
     succeed(command(berth).args(["bench", "etcd", "--program"]).arg(etcd).args(arguments))

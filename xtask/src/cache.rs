@@ -5,7 +5,7 @@
 //! precious: it may be deleted at any time that berth does not run.
 //!
 //! `packages/NAME/VERSION/` unpacked Debian packages, `assets/KEY/` kernel and initramfs,
-//! `images/KEY/` image archives, `releases/COMMIT/` the binary of an earlier release, `compose/SUITE/` the
+//! `images/KEY/` and `busybox/KEY/` image archives, `releases/COMMIT/` the binary of an earlier release, `compose/SUITE/` the
 //! plugin of that release of Debian.
 
 use std::env;

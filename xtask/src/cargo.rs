@@ -9,7 +9,6 @@ use std::process::{Command, Stdio};
 use anyhow::{Context, Result};
 use serde_json::Value;
 
-use crate::arguments::TestOptions;
 use crate::process::{self, capture, succeed};
 use crate::steps::say;
 
@@ -18,18 +17,12 @@ use crate::steps::say;
 const GUEST_TARGET: &str = "x86_64-unknown-linux-gnu";
 const GUEST_FLAGS: &str = "-C target-feature=+crt-static -C relocation-model=static";
 
-/// The package with tests over processes and guests.
-const GUEST_TESTS: &str = "berth-tests";
-/// Of these at once, at most: each has a cell with a dozen processes and its guests.
-const CELLS_MAX: usize = 4;
-
-/// The tests that throw made-up bytes at parsers, as nextest selects them. Each takes its time on the
-/// clock whatever else runs, so there are several to a processor.
-const FUZZ_TESTS: &str = "binary(parsers) | test(/(^|::)parsers::/) | package(berth-fuzz)";
-const FUZZ_TESTS_A_PROCESSOR: usize = 4;
+/// Features that dev-dependencies turn on. Every development build names them, so that `up` and `test`
+/// compile each crate once; `up_and_test_share_their_dependencies` checks the list.
+const DEV_FEATURES: &str = "tokio/test-util,serde_json/unbounded_depth,berth-wire/planted";
 
 /// What a first run of the tests writes, and one that builds on it.
-const FRESH_GIB: u64 = 15;
+const FRESH_GIB: u64 = 12;
 const BUILT_GIB: u64 = 6;
 
 pub struct Workspace {
@@ -39,8 +32,23 @@ pub struct Workspace {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Profile {
+    /// As [`Profile::Dev`], without the benchmarks and simulators.
+    Minimal,
+    /// What the tests run: partly optimised, with the system's allocator.
     Dev,
+    /// Fully optimised, for packages and benchmarks.
     Release,
+}
+
+impl Profile {
+    fn flags(self) -> Vec<String> {
+        let features = match self {
+            Profile::Minimal => DEV_FEATURES.to_owned(),
+            Profile::Dev => format!("{DEV_FEATURES},berth/bench"),
+            Profile::Release => return vec!["--release".to_owned()],
+        };
+        vec!["--no-default-features".to_owned(), format!("--features={features}")]
+    }
 }
 
 impl Workspace {
@@ -87,17 +95,19 @@ impl Workspace {
 
     /// Builds the binary and returns the file.
     pub fn build_berth(&self, profile: Profile) -> Result<PathBuf> {
-        let (arguments, folder) = match profile {
-            // With the tests that follow: alone, it would have dependencies of other features, and
-            // each of them would be compiled twice.
-            Profile::Dev => (&["build", "--workspace", "--bin=berth", "--tests"][..], "debug"),
-            Profile::Release => (&["build", "--release", "--package=berth"][..], "release"),
-        };
-        succeed(&mut self.cargo(arguments))?;
+        succeed(self.cargo(["build", "--package=berth"]).args(profile.flags()))?;
+        let folder = if profile == Profile::Release { "release" } else { "debug" };
         Ok(self.target.join(folder).join("berth"))
     }
 
-    /// Runs many storms of the simulator, optimised; see `simulate/src/storm`.
+    /// Builds the binary, the tests, and the one example that a test runs; returns the binary.
+    pub fn build_tests(&self) -> Result<PathBuf> {
+        let targets = ["--workspace", "--bin=berth", "--tests", "--example=serve"];
+        succeed(self.dev(&["build"]).args(targets))?;
+        Ok(self.target.join("debug/berth"))
+    }
+
+    /// Runs seeds 1 to `count` of the simulator, fully optimised; see `simulate/src/storm`.
     pub fn run_storms(&self, count: u32) -> Result<()> {
         let mut cargo = self.cargo(["run", "--release", "--package=berth-simulate"]);
         succeed(cargo.args(["--example=storms", "--", "1", &count.to_string()]))
@@ -111,30 +121,29 @@ impl Workspace {
         environment: &[(String, OsString)],
     ) -> Result<()> {
         let agent = self.build_guest()?;
-        let mut cargo = self.cargo(["run", "--package=berth-guest", "--example=real_guest", "--"]);
-        cargo.arg(agent).arg(busybox).arg(self.target.join("tmp/guest"));
-        succeed(cargo.envs(environment.iter().map(|(name, value)| (name, value))))
+        succeed(self.dev(&["build"]).args(["--workspace", "--example=real_guest"]))?;
+        let mut cases = process::command(self.target.join("debug/examples/real_guest"));
+        cases.arg(agent).arg(busybox).arg(self.target.join("tmp/guest")).current_dir(&self.root);
+        succeed(cases.envs(environment.iter().map(|(name, value)| (name, value))))
     }
 
     pub fn check_format(&self) -> Result<()> {
         succeed(&mut self.cargo(["fmt", "--all", "--check"]))
     }
 
+    /// Lints every target, and the binary once more as `up` builds it.
     pub fn check_lints(&self) -> Result<()> {
-        let mut cargo = self.cargo(["clippy", "--workspace", "--all-targets"]);
-        succeed(cargo.args(["--", "-D", "warnings"]))
+        let deny = ["--", "-D", "warnings"];
+        succeed(self.dev(&["clippy"]).args(["--workspace", "--all-targets"]).args(deny))?;
+        succeed(self.cargo(["clippy", "--package=berth"]).args(Profile::Minimal.flags()).args(deny))
     }
 
-    /// Runs the tests, with nextest where it is installed. A run that fails does not keep the others
-    /// from being made; the first failure is the answer.
-    pub fn test(&self, options: &TestOptions, environment: &[(String, OsString)]) -> Result<()> {
-        let mut outcome = Ok(());
-        for arguments in test_runs(process::find("cargo-nextest").is_some(), options) {
-            let mut cargo = self.cargo(arguments);
-            cargo.envs(environment.iter().map(|(name, value)| (name, value)));
-            outcome = outcome.and(succeed(&mut cargo));
-        }
-        outcome
+    /// A Cargo subcommand with the features of the development build. The caller selects the packages,
+    /// `berth` among them.
+    pub fn dev(&self, subcommand: &[&str]) -> Command {
+        let mut cargo = self.cargo(subcommand);
+        cargo.args(Profile::Dev.flags());
+        cargo
     }
 
     /// Standard output of ours is for answers alone, so Cargo's goes elsewhere.
@@ -157,75 +166,28 @@ fn program() -> OsString {
     env::var_os("CARGO").unwrap_or_else(|| "cargo".into())
 }
 
-/// The command lines that together run every test once. Those with cells have a run of their own: their
-/// guests would hold up the threads of the others, some of which count on a second being enough.
-fn test_runs(nextest: bool, options: &TestOptions) -> Vec<Vec<String>> {
-    let words = |line: &str| line.split(' ').map(str::to_owned).collect::<Vec<String>>();
-    if !nextest {
-        let mut runs = vec![
-            words(&format!("test --workspace --exclude {GUEST_TESTS} --no-fail-fast --")),
-            words(&format!("test --package {GUEST_TESTS} --no-fail-fast -- --test-threads=1")),
-        ];
-        runs.iter_mut().for_each(|run| run.extend(options.filters.iter().cloned()));
-        return runs;
-    }
-    let profile = if options.long { "long" } else { "default" };
-    let run = words(&format!("nextest run --workspace --profile {profile}"));
-    if !options.filters.is_empty() {
-        return vec![[run, options.filters.clone()].concat()];
-    }
-    let selecting = |expression: String| [run.clone(), vec!["-E".to_owned(), expression]].concat();
-    let processors = std::thread::available_parallelism().map_or(1, usize::from);
-    let mut fuzzing = selecting(FUZZ_TESTS.to_owned());
-    fuzzing.push(format!("--test-threads={}", processors * FUZZ_TESTS_A_PROCESSOR));
-    // One more than processors, for tests spend part of their time waiting: for leases, elections and silence.
-    let mut others = selecting(format!("not ({FUZZ_TESTS} | package({GUEST_TESTS}))"));
-    others.push(format!("--test-threads={}", processors + 1));
-    let mut cells = selecting(format!("package({GUEST_TESTS})"));
-    cells.push(format!("--test-threads={}", CELLS_MAX.min(processors + 1)));
-    vec![
-        // Nextest does not run the examples in documentation.
-        words("test --workspace --doc --quiet"),
-        fuzzing,
-        others,
-        cells,
-    ]
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::collections::BTreeSet;
 
-    fn check(nextest: bool, long: bool, filters: &[&str]) -> Vec<String> {
-        let filters = filters.iter().map(|filter| (*filter).to_owned()).collect();
-        let runs = test_runs(nextest, &TestOptions { long, filters });
-        runs.into_iter().map(|run| run.join(" ")).collect()
+    /// Each package that Cargo would compile, with its features.
+    fn packages(profile: Profile, selection: &[&str]) -> BTreeSet<String> {
+        let mut cargo = process::command(program());
+        cargo.args(["tree", "--prefix=none", "--format={p} [{f}]"]).args(profile.flags());
+        let tree = capture(cargo.args(selection).current_dir(Workspace::find().unwrap().root));
+        tree.unwrap().lines().map(|line| line.trim_end_matches(" (*)").to_owned()).collect()
     }
 
     #[test]
-    fn with_nextest_parsers_and_cells_have_runs_of_their_own_and_nothing_is_left_out() {
-        let runs = check(true, false, &[]);
-        let [documentation, parsers, others, cells] = &runs[..] else { panic!("{runs:?}") };
-        let run = "nextest run --workspace --profile default -E";
-        assert!(parsers.starts_with(&format!("{run} {FUZZ_TESTS} --test-threads=")), "{parsers}");
-        let rest = format!("{run} not ({FUZZ_TESTS} | package(berth-tests)) --test-threads=");
-        assert!(others.starts_with(&rest), "{others}");
-        assert!(
-            cells.starts_with(&format!("{run} package(berth-tests) --test-threads=")),
-            "{cells}"
-        );
-        assert_eq!(documentation, "test --workspace --doc --quiet");
-        assert_eq!(check(true, true, &["redis"]), ["nextest run --workspace --profile long redis"]);
-    }
-
-    #[test]
-    fn without_nextest_guests_run_one_at_a_time() {
-        assert_eq!(
-            check(false, false, &["redis", "attach"]),
-            [
-                "test --workspace --exclude berth-tests --no-fail-fast -- redis attach",
-                "test --package berth-tests --no-fail-fast -- --test-threads=1 redis attach"
-            ]
-        );
+    fn up_and_test_share_their_dependencies() {
+        let up = packages(Profile::Minimal, &["--package=berth", "--edges=normal,build"]);
+        let test = packages(Profile::Dev, &["--workspace", "--edges=normal,build,dev"]);
+        let twice: Vec<&String> = up.difference(&test).collect();
+        assert!(matches!(twice[..], [binary] if binary.starts_with("berth v")), "{twice:?}");
+        let has_simulator = |packages: &BTreeSet<String>| {
+            packages.iter().any(|package| package.starts_with("berth-simulate "))
+        };
+        assert!(has_simulator(&test) && !has_simulator(&up));
     }
 }

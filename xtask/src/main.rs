@@ -53,8 +53,8 @@ fn main() -> ExitCode {
 
 fn run(command: Command) -> Result<()> {
     match command {
-        Command::Help => print!("{USAGE}"),
-        Command::Up { install, arguments } => up::up(install, arguments)?,
+        Command::Help => print!("{USAGE}\n{}", test::parts::help()),
+        Command::Up { install, release, arguments } => up::up(install, release, arguments)?,
         Command::Test { install, options } => test::test(install, &options)?,
         Command::BenchEtcd { install, arguments } => bench_etcd::run(install, arguments)?,
         Command::Suites { install, arguments } => suites::run(install, arguments)?,

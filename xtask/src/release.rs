@@ -10,10 +10,10 @@ use std::path::Path;
 
 use anyhow::{Context, Result};
 
-use crate::arguments::TestOptions;
 use crate::cache::Cache;
 use crate::cargo;
 use crate::process::{self, succeed};
+use crate::test::parts::Tests;
 
 /// What it is built from.
 ///
@@ -22,12 +22,15 @@ use crate::process::{self, succeed};
 const PREVIOUS: &str = "3ce7bcb1dc1275d183fa8cd41dd2f2ddd299cf1e";
 
 /// The one test that needs it.
-const TEST: &str = "a_cell_is_upgraded_one_process_after_the_other_under_load";
+const TEST: &str = "rolling_upgrade::a_cell_is_upgraded_one_process_after_the_other_under_load";
 
-/// Whether one of the tests that these options choose needs it.
-pub fn is_needed(options: &TestOptions) -> bool {
-    let chosen = |filter: &String| TEST.contains(filter.as_str());
-    options.long && (options.filters.is_empty() || options.filters.iter().any(chosen))
+/// Whether the upgrade is among these tests of a long run.
+pub fn is_needed(tests: Tests, filters: &[String]) -> bool {
+    match tests {
+        Tests::Named => filters.iter().any(|filter| TEST.contains(filter.as_str())),
+        Tests::Cells(modules) => modules.iter().any(|module| TEST.starts_with(module)),
+        Tests::Units | Tests::Parsers | Tests::Guests | Tests::OtherCells => false,
+    }
 }
 
 /// Builds it if the cache does not have it; returns the file.
@@ -75,15 +78,15 @@ fn build(repository: &Path, commit: &str, folder: &Path) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::test::parts::{LONG, Part, Work};
 
     #[test]
     fn only_whoever_runs_the_long_upgrade_waits_for_it() {
-        let needed = |long, filters: &[&str]| {
-            let filters = filters.iter().map(|filter| (*filter).to_owned()).collect();
-            is_needed(&TestOptions { long, filters })
-        };
-        assert!(needed(true, &[]) && needed(true, &["redis", "is_upgraded"]));
-        assert!(!needed(false, &[]) && !needed(true, &["redis"]));
+        let named = |filter: &str| is_needed(Tests::Named, &[filter.to_owned()]);
+        assert!(named("is_upgraded") && !named("redis"));
+        let needs = |part: &&Part| matches!(part.work, Work::Tests(tests) if is_needed(tests, &[]));
+        let parts: Vec<&str> = LONG.iter().filter(needs).map(|part| part.name).collect();
+        assert_eq!(parts, ["replicas"]);
     }
 
     #[test]

@@ -7,6 +7,7 @@ use anyhow::{Context, Result};
 
 /// The steps taken so far, in order.
 pub struct Steps {
+    began: Instant,
     taken: Vec<Taken>,
 }
 
@@ -18,7 +19,7 @@ struct Taken {
 
 impl Steps {
     pub fn new() -> Steps {
-        Steps { taken: Vec::new() }
+        Steps { began: now(), taken: Vec::new() }
     }
 
     /// Runs one step; `advice` says what to do should it fail.
@@ -38,6 +39,13 @@ impl Steps {
         outcome.with_context(|| format!("{name} failed; {advice}"))
     }
 
+    /// Adds the steps that another thread took meanwhile.
+    pub fn include(&mut self, other: Steps) {
+        let marked =
+            |taken: Taken| Taken { name: format!("{} (in parallel)", taken.name), ..taken };
+        self.taken.extend(other.taken.into_iter().map(marked));
+    }
+
     /// The table of durations.
     pub fn table(&self) -> String {
         let width = self.taken.iter().map(|taken| taken.name.len()).max().unwrap_or(0).max(5);
@@ -46,8 +54,7 @@ impl Steps {
             let mark = if taken.failed { "  FAILED" } else { "" };
             text += &format!("{:width$}  {:>9}{mark}\n", taken.name, seconds(taken.took));
         }
-        let total = self.taken.iter().map(|taken| taken.took).sum();
-        text + &format!("{:width$}  {:>9}\n", "total", seconds(total))
+        text + &format!("{:width$}  {:>9}\n", "total", seconds(self.began.elapsed()))
     }
 }
 

@@ -19,10 +19,14 @@ pub fn to_run() -> Vec<Tool> {
         tool("mkfs.ext4", "e2fsprogs", "formats writable disks"),
         tool("ip", "iproute2", "gives every host of `berth up` a network namespace"),
         tool("nft", "nftables", "lets guests out of these namespaces, and nobody in"),
-        tool("make", "make", "builds the memory allocator of berth"),
     ];
     tools.extend(to_make_assets());
     tools
+}
+
+/// What a release build needs.
+pub fn to_build_release() -> Vec<Tool> {
+    vec![tool("make", "make", "builds the memory allocator of berth")]
 }
 
 /// What making the initramfs needs.
@@ -40,11 +44,19 @@ pub fn to_make_images() -> Vec<Tool> {
     tools
 }
 
-/// What the tests need.
-pub fn to_test() -> Vec<Tool> {
+/// What `cargo xtask test --quick` needs.
+pub fn to_test_without_guests() -> Vec<Tool> {
     let mut tools = to_run();
-    tools.extend(to_make_images());
     tools.push(tool("unsquashfs", "squashfs-tools", "reads the disks that berth makes of images"));
+    tools.push(tool("curl", "curl", "asks the API and reads metrics"));
+    tools
+}
+
+/// What all tests need.
+pub fn to_test() -> Vec<Tool> {
+    let mut tools = to_test_without_guests();
+    tools.extend(to_make_images());
+    tools.extend(to_build_release());
     tools.push(tool("git", "git", "has the sources of the last release"));
     tools.push(tool("perl", "perl-base", "speaks with containers from outside"));
     tools.push(tool("docker-compose", "docker-compose", "is Compose as it was before the plugin"));

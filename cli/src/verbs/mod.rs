@@ -2,6 +2,7 @@
 
 pub mod ask;
 pub mod backup;
+#[cfg(feature = "bench")]
 pub mod bench;
 pub mod change;
 pub mod connection;
@@ -28,6 +29,7 @@ pub mod revocation;
 pub mod rule;
 pub mod secret;
 pub mod selector;
+#[cfg(feature = "bench")]
 pub mod simulate;
 pub mod token;
 pub mod units;

@@ -12,6 +12,7 @@ mod layer;
 mod recipes;
 mod tree;
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::thread;
@@ -38,12 +39,22 @@ const SOURCES: [&str; 7] = [
 
 /// Makes the images where they are not there yet, and returns their directory.
 pub fn prepare(cache: &Cache, apt: &Apt) -> Result<PathBuf> {
+    make(cache, apt, "images", &RECIPES.iter().collect::<Vec<_>>())
+}
+
+/// Makes the busybox image alone, which takes a second, and returns its archive.
+pub fn prepare_busybox(cache: &Cache, apt: &Apt) -> Result<PathBuf> {
+    let recipes: Vec<_> = RECIPES.iter().filter(|recipe| recipe.name == "busybox").collect();
+    Ok(make(cache, apt, "busybox", &recipes)?.join("busybox.tar"))
+}
+
+fn make(cache: &Cache, apt: &Apt, folder: &str, recipes: &[&Recipe]) -> Result<PathBuf> {
     let mut key = Sha256::new();
     for source in SOURCES {
         let program = source.split("#[cfg(test)]").next().unwrap_or_default();
         key.update(Sha256::digest(program));
     }
-    let entry = Path::new("images").join(hex::encode(&key.finalize()[..8]));
+    let entry = Path::new(folder).join(hex::encode(&key.finalize()[..8]));
     if cache.path(&entry).is_dir() {
         return Ok(cache.path(&entry));
     }
@@ -51,8 +62,8 @@ pub fn prepare(cache: &Cache, apt: &Apt) -> Result<PathBuf> {
     cache.publish(&entry, |folder| {
         let work = folder.join(".work");
         fs::create_dir(&work).with_context(|| format!("cannot make {}", work.display()))?;
-        let bootstraps = Bootstraps::run(&work)?;
-        for recipe in RECIPES {
+        let bootstraps = Bootstraps::run(&work, recipes)?;
+        for recipe in recipes {
             let file = folder.join(format!("{}.tar", recipe.name));
             let layers = layers(recipe, &bootstraps, &busybox)
                 .and_then(|layers| archive::write(&file, &work, recipe, &layers))
@@ -70,13 +81,11 @@ struct Bootstraps {
 }
 
 impl Bootstraps {
-    fn run(work: &Path) -> Result<Bootstraps> {
-        let mut wanted: Vec<&'static [&'static str]> = vec![&[]];
-        for recipe in RECIPES {
-            if let Content::Debian { packages, .. } = recipe.content
-                && !wanted.contains(&packages)
-            {
-                wanted.push(packages);
+    fn run(work: &Path, recipes: &[&Recipe]) -> Result<Bootstraps> {
+        let mut wanted: BTreeSet<&'static [&'static str]> = BTreeSet::new();
+        for recipe in recipes {
+            if let Content::Debian { packages, .. } = recipe.content {
+                wanted.extend([&[], packages]);
             }
         }
         let made = thread::scope(|scope| {

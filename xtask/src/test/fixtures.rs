@@ -1,12 +1,13 @@
-//! `cargo xtask test`: everything that must pass, real guests included, in one command.
+//! What tests with guests need beside the code under test, and the variables that name it.
 //!
-//! The tests that start processes and guests learn by environment variables where things are:
-//! `BERTH_BIN` the binary, `BERTH_ASSETS` kernel and initramfs, `BERTH_IMAGES` the directory of image
-//! archives, `PROMETHEUS`, `PROMTOOL`, `DOCKER_REGISTRY`, `DOCKER_COMPOSE` (the plugin) and `SCHEMATHESIS`
-//! these programs, `NFS_GANESHA` the directories of an NFS server's packages, `PATH` with a docker command
-//! line, `BERTH_FUZZ` for how many seconds made-up bytes are thrown at each parser, `BERTH_LONG=1` with
-//! `--long`, and for the test that needs it then `BERTH_PREVIOUS`, the binary of the previous release.
-//! `BERTH_ACCELERATOR=tcg` is set where the processor cannot virtualise, unless the user has set another.
+//! | variable | names |
+//! |---|---|
+//! | `BERTH_ASSETS` | the directory of kernel and initramfs |
+//! | `BERTH_IMAGES` | the directory of image archives |
+//! | `PROMETHEUS`, `PROMTOOL`, `DOCKER_REGISTRY`, `DOCKER_COMPOSE`, `SCHEMATHESIS` | these programs |
+//! | `NFS_GANESHA` | the directories of an NFS server's packages |
+//! | `PATH` | a search path with a `docker` client |
+//! | `BERTH_ACCELERATOR` | `tcg` where the processor cannot virtualise, unless the user has set it |
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -14,90 +15,24 @@ use std::path::PathBuf;
 
 use anyhow::Result;
 
-use crate::arguments::TestOptions;
+use super::Environment;
 use crate::assets;
 use crate::cache::Cache;
-use crate::cargo::{Profile, Workspace};
+use crate::cargo::Workspace;
 use crate::compose;
 use crate::images;
 use crate::packages::{self, Apt};
 use crate::process::search_path;
-use crate::release;
 use crate::schemathesis;
-use crate::steps::{Steps, say};
-use crate::tools;
+use crate::steps::Steps;
 
-/// Of the simulator, in a whole run with `--long`; the ordinary one has as many as fit into half a minute.
-const STORMS: u32 = 10_000;
 /// What `berth up` takes in place of `--accelerator`.
 const ACCELERATOR: &str = "BERTH_ACCELERATOR";
 
-pub fn test(install: bool, options: &TestOptions) -> Result<()> {
-    let mut steps = Steps::new();
-    let outcome = all(&mut steps, install, options);
-    eprintln!("\n{}", steps.table());
-    if outcome.is_ok() {
-        say("everything passed");
-    }
-    outcome
-}
-
-/// Prints what [`test`] would set, for running single tests by hand.
-pub fn print_environment(install: bool) -> Result<()> {
-    let mut steps = Steps::new();
-    let workspace = Workspace::find()?;
-    let mut environment = surroundings(&mut steps, &workspace, install)?;
-    environment.push(berth(&mut steps, &workspace)?);
-    for (name, value) in environment {
-        println!("export {name}='{}'", value.to_string_lossy().replace('\'', r"'\''"));
-    }
-    Ok(())
-}
-
-fn all(steps: &mut Steps, install: bool, options: &TestOptions) -> Result<()> {
-    let workspace = Workspace::find()?;
-    workspace.tell_of_little_room()?;
-    steps.step("format", "`cargo fmt --all` mends it", || workspace.check_format())?;
-    let mut environment = surroundings(steps, &workspace, install)?;
-    let seconds = if options.long { "60" } else { "10" };
-    environment.push(("BERTH_FUZZ".to_owned(), seconds.into()));
-    if options.long {
-        environment.push(("BERTH_LONG".to_owned(), "1".into()));
-    }
-    if release::is_needed(options) {
-        let advice = "it is built from this repository's history";
-        let previous = steps.step("previous release", advice, || {
-            release::previous(&workspace.root, &Cache::open()?)
-        })?;
-        environment.push(("BERTH_PREVIOUS".to_owned(), previous));
-    }
-    steps.step("lints", "see the messages above", || workspace.check_lints())?;
-    environment.push(berth(steps, &workspace)?);
-    if options.long && options.filters.is_empty() {
-        steps.step("guest cases", "guest/README.md says how to run a failed one alone", || {
-            let busybox = Apt::new(install).unpacked(&Cache::open()?, "busybox-static", false)?;
-            workspace.run_guest_cases(&busybox, &environment)
-        })?;
-        steps.step("storms", "the last line names the seed that failed", || {
-            workspace.run_storms(STORMS)
-        })?;
-    }
-    steps.step("tests", "`cargo xtask test NAME` runs a failed one alone", || {
-        workspace.test(options, &environment)
-    })
-}
-
-/// All that tests need beside the code that they test.
-fn surroundings(
-    steps: &mut Steps,
-    workspace: &Workspace,
-    install: bool,
-) -> Result<Vec<(String, OsString)>> {
+/// Fills the cache. The programs of [`crate::tools::to_test`] must be installed.
+pub fn prepare(steps: &mut Steps, workspace: &Workspace, install: bool) -> Result<Environment> {
     let apt = Apt::new(install);
     let cache = Cache::open()?;
-    steps.step("programs", "install what is named below and try again", || {
-        apt.ensure(&tools::to_test())
-    })?;
     let borrowed = steps.step("borrowed programs", "Debian's archive must be reachable", || {
         Borrowed::prepare(&cache, &apt)
     })?;
@@ -136,12 +71,6 @@ fn surroundings(
 /// Whether Intel's or AMD's flag for that is among those of `/proc/cpuinfo`.
 fn can_virtualise(processor: &str) -> bool {
     processor.split_whitespace().any(|word| ["vmx", "svm"].contains(&word))
-}
-
-fn berth(steps: &mut Steps, workspace: &Workspace) -> Result<(String, OsString)> {
-    let berth = steps
-        .step("berth", "see Cargo's messages above", || workspace.build_berth(Profile::Dev))?;
-    Ok(("BERTH_BIN".to_owned(), berth.into()))
 }
 
 /// Programs that only tests call. Their Debian packages would start services, so where the machine

@@ -1,0 +1,130 @@
+//! `cargo xtask test`: everything that must pass, real guests included, in one command.
+//!
+//! Cheap checks come first. [`fixtures`] prepares what guests need, [`parts`] says which tests there are,
+//! and [`runs`] turns a part into command lines. Tests also get `BERTH_BIN`, the binary; `BERTH_FUZZ`, the
+//! seconds for each parser; with `--long`, `BERTH_LONG=1` and `BERTH_PREVIOUS`, the previous release.
+
+mod fixtures;
+pub mod parts;
+mod runs;
+
+use std::ffi::OsString;
+use std::thread;
+
+use anyhow::{Result, anyhow};
+
+use crate::arguments::{Length, TestOptions};
+use crate::cache::Cache;
+use crate::cargo::Workspace;
+use crate::packages::Apt;
+use crate::release;
+use crate::steps::{Steps, say};
+use crate::tools;
+use parts::{Part, Work};
+
+type Environment = Vec<(String, OsString)>;
+
+/// How many seeds the part `seeds` runs.
+const SEEDS: u32 = 10_000;
+const SEE_CARGO: &str = "see Cargo's messages above";
+
+pub fn test(install: bool, options: &TestOptions) -> Result<()> {
+    let mut steps = Steps::new();
+    let outcome = all(&mut steps, install, options);
+    eprintln!("\n{}", steps.table());
+    if outcome.is_ok() {
+        say("everything passed");
+    }
+    outcome
+}
+
+/// Prints what [`test`] would set, for running single tests by hand.
+pub fn print_environment(install: bool) -> Result<()> {
+    let mut steps = Steps::new();
+    let workspace = Workspace::find()?;
+    for (name, value) in prepare(&mut steps, &workspace, install, true, |_| Ok(()))? {
+        println!("export {name}='{}'", value.to_string_lossy().replace('\'', r"'\''"));
+    }
+    Ok(())
+}
+
+fn all(steps: &mut Steps, install: bool, options: &TestOptions) -> Result<()> {
+    let workspace = Workspace::find()?;
+    workspace.tell_of_little_room()?;
+    steps.step("format", "`cargo fmt --all` fixes it", || workspace.check_format())?;
+    let parts = parts::selected(options)?;
+    let guests = parts.iter().any(|part| part.work.needs_fixtures());
+    let mut environment = prepare(steps, &workspace, install, guests, |steps| {
+        steps.step("lints", SEE_CARGO, || workspace.check_lints())
+    })?;
+    let seconds = match options.length {
+        Length::Quick => "1",
+        Length::Ordinary => "10",
+        Length::Long => "60",
+    };
+    environment.push(("BERTH_FUZZ".to_owned(), seconds.into()));
+    if options.length == Length::Long {
+        environment.push(("BERTH_LONG".to_owned(), "1".into()));
+    }
+    // A part that fails does not keep the others from running; the first failure is the answer.
+    let mut outcome = Ok(());
+    for part in parts {
+        let advice = "`cargo xtask test NAME` runs a failed test alone";
+        let work = || run(&workspace, install, part, options, environment.clone());
+        outcome = outcome.and(steps.step(part.name, advice, work));
+    }
+    outcome
+}
+
+/// Installs programs, then runs `check` and the build. Meanwhile it prepares the fixtures for guests, if they
+/// are wanted: that is mostly downloading.
+fn prepare(
+    steps: &mut Steps,
+    workspace: &Workspace,
+    install: bool,
+    guests: bool,
+    check: impl FnOnce(&mut Steps) -> Result<()>,
+) -> Result<Environment> {
+    let tools = if guests { tools::to_test() } else { tools::to_test_without_guests() };
+    steps.step("programs", "install what is named below and try again", || {
+        Apt::new(install).ensure(&tools)
+    })?;
+    let mut beside = Steps::new();
+    let (berth, fixtures) = thread::scope(|scope| {
+        let fixtures = scope.spawn(|| match guests {
+            true => fixtures::prepare(&mut beside, workspace, install),
+            false => Ok(Vec::new()),
+        });
+        let built =
+            check(steps).and_then(|()| steps.step("build", SEE_CARGO, || workspace.build_tests()));
+        (built, fixtures.join())
+    });
+    steps.include(beside);
+    let berth = berth?;
+    let mut environment = fixtures.map_err(|_| anyhow!("preparing the fixtures panicked"))??;
+    environment.push(("BERTH_BIN".to_owned(), berth.into()));
+    Ok(environment)
+}
+
+fn run(
+    workspace: &Workspace,
+    install: bool,
+    part: &Part,
+    options: &TestOptions,
+    mut environment: Environment,
+) -> Result<()> {
+    match part.work {
+        Work::Seeds => workspace.run_storms(SEEDS),
+        Work::AgentCases => {
+            let busybox = Apt::new(install).unpacked(&Cache::open()?, "busybox-static", false)?;
+            workspace.run_guest_cases(&busybox, &environment)
+        }
+        Work::Tests(tests) => {
+            if options.length == Length::Long && release::is_needed(tests, &options.filters) {
+                let previous = release::previous(&workspace.root, &Cache::open()?)?;
+                environment.push(("BERTH_PREVIOUS".to_owned(), previous));
+            }
+            runs::run(workspace, tests, options, &environment)
+        }
+    }
+}
