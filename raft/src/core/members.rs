@@ -35,6 +35,8 @@ const KEEPS_UP_ENTRIES: u64 = 4096;
 const ANSWERS_WITHIN: Duration = Duration::from_secs(2);
 /// Questions that may be on their way to the leader.
 const ASKED_MAX: usize = 256;
+/// Election timeouts without a leader after which a replica asks its peers for the membership.
+const LEADERLESS_TIMEOUTS: usize = 4;
 
 /// This process asks about the group, or to change it.
 pub(crate) struct Asked {
@@ -60,6 +62,8 @@ pub(crate) struct Membership {
     /// What the leader was asked, by request.
     asked: BTreeMap<u64, ReplyTo<Granted>>,
     next_request: u64,
+    /// Ticks since this replica last had a leader or asked for the membership.
+    leaderless_ticks: usize,
 }
 
 impl Membership {
@@ -74,6 +78,7 @@ impl Membership {
             answered: BTreeMap::new(),
             asked: BTreeMap::new(),
             next_request: first_request,
+            leaderless_ticks: 0,
         }
     }
 
@@ -166,6 +171,34 @@ impl<M: StateMachine> Core<M> {
     pub(super) fn tell_members(&self, to: ReplicaId) {
         // It asks again if this is lost.
         self.outbox.send(to, PeerMessage::Members(Box::new(self.members.now.clone())));
+    }
+
+    /// Called on each tick. A replica with a stale membership refuses connections from a leader that
+    /// joined later. Voters answer its pre-vote with their membership, but a learner sends no pre-vote
+    /// and is sent none, although it may have been promoted since. So a replica without a leader asks
+    /// every peer that its pre-votes do not reach.
+    pub(super) fn refresh_members(&mut self) {
+        let (raft, members) = (&self.node.raft, &mut self.members);
+        let timeout = self.options.election_ticks;
+        // A learner keeps `leader_id` however long that leader is silent.
+        let has_leader = raft.leader_id != raft::INVALID_ID && raft.election_elapsed < timeout;
+        if has_leader || members.now.is_empty() {
+            members.leaderless_ticks = 0;
+            return;
+        }
+        members.leaderless_ticks += 1;
+        if members.leaderless_ticks < timeout.saturating_mul(LEADERLESS_TIMEOUTS) {
+            return;
+        }
+        members.leaderless_ticks = 0;
+        for peer in self.outbox.peers() {
+            if !(raft.promotable() && raft.prs().conf().voters().contains(peer)) {
+                // A lost question is repeated after the same time.
+                let request = members.next_request;
+                self.outbox.send(peer, PeerMessage::Group { request, change: None });
+                members.next_request += 1;
+            }
+        }
     }
 
     pub(super) fn hear_members(&mut self, members: Members) {
@@ -309,6 +342,9 @@ impl<M: StateMachine> Core<M> {
     }
 
     pub(super) fn hear_question(&mut self, from: ReplicaId, request: u64, change: Option<Change>) {
+        if change.is_none() && !self.leads() {
+            self.tell_members(from);
+        }
         let granted = if self.leads() { self.grant(change) } else { Granted::NoLeader };
         // Whoever asked asks again if this is lost.
         self.outbox.send(from, PeerMessage::Granted { request, granted });

@@ -395,6 +395,7 @@ impl<M: StateMachine> Core<M> {
             self.node.raft.set_randomized_election_timeout(timeout);
         }
         self.node.tick();
+        self.refresh_members();
     }
 
     /// Tells everybody what changed in this turn.

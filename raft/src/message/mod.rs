@@ -67,7 +67,8 @@ pub(crate) enum PeerMessage {
         index: u64,
         hash: u64,
     },
-    /// Asks the leader about the group, or to change it.
+    /// Asks the leader about the group, or to change it. Without a change, a replica that does not lead
+    /// also answers with `Members`.
     Group {
         request: u64,
         change: Option<Change>,

@@ -2,6 +2,7 @@
 //! hand, in made-up time.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -12,8 +13,8 @@ use berth_metrics::raft::RaftMetrics;
 
 use super::group::{Journal, PATIENCE, Seen};
 use crate::clock::{self, Moment};
-use crate::stepped::{Disk, Stepped};
-use crate::{Change, GroupError, Options, Refusal, ReplicaId, Role, Urgency};
+use crate::stepped::{Disk, Ended, Stepped};
+use crate::{Change, GroupError, Options, Refusal, ReplicaId, Role, StopReason, Urgency};
 
 const TURN: Duration = Duration::from_millis(10);
 /// More turns than anything here may take: two minutes.
@@ -51,7 +52,7 @@ impl ByHand {
         let mut group = ByHand {
             founders: founders.into(),
             trailing_max,
-            disks: (1..=3).map(|id| (id, Disk::default())).collect(),
+            disks: (1..=5).map(|id| (id, Disk::default())).collect(),
             replicas: BTreeMap::new(),
             seen: BTreeMap::new(),
             now: clock::moment(),
@@ -70,7 +71,6 @@ impl ByHand {
 
     /// `seed` is another at each start.
     fn start(&mut self, id: ReplicaId, seed: u64) {
-        let address = |id| ([127, 0, 0, 1], 7000 + id as u16).into();
         let is_founder = self.founders.contains(&id);
         let peers = self.founders.iter().filter(|_| is_founder);
         let peers = peers.map(|id| (*id, address(*id))).collect();
@@ -104,7 +104,12 @@ impl ByHand {
         let ids: Vec<ReplicaId> = self.replicas.keys().copied().collect();
         for id in ids {
             let replica = self.replicas.get_mut(&id).unwrap();
-            replica.turn(self.now).unwrap();
+            let turned = replica.turn(self.now);
+            if matches!(turned, Err(Ended::Stopped(StopReason::Removed))) {
+                self.replicas.remove(&id);
+                continue;
+            }
+            turned.unwrap();
             let rests = self.slow == Some(id) && !self.turns.is_multiple_of(SLOW);
             while self.stuck != Some(id) && !rests && replica.has_writes() {
                 replica.write().unwrap();
@@ -115,8 +120,7 @@ impl ByHand {
             let (wanted, letters) = (replica.wanted_links(), replica.letters());
             for peer in wanted {
                 let apart = self.are_apart(id, peer);
-                let address = ([127, 0, 0, 1], 7000 + id as u16).into();
-                if !apart && self.replicas.get_mut(&peer).unwrap().called(id, Some(address)) {
+                if !apart && self.replicas.get_mut(&peer).unwrap().called(id, Some(address(id))) {
                     self.replicas.get_mut(&id).unwrap().link(peer, true);
                 }
             }
@@ -129,7 +133,7 @@ impl ByHand {
     }
 
     fn are_apart(&self, one: ReplicaId, other: ReplicaId) -> bool {
-        [one, other].into_iter().any(|id| self.away == Some(id))
+        [one, other].into_iter().any(|id| self.away == Some(id) || !self.replicas.contains_key(&id))
     }
 
     fn take_away(&mut self, id: ReplicaId) {
@@ -154,6 +158,22 @@ impl ByHand {
         }
     }
 
+    /// Asks whichever replica leads until the change is complete.
+    fn complete(&mut self, change: Change) {
+        for _ in 0..TURNS_MAX {
+            let mut present = self.replicas.keys().copied().filter(|id| self.away != Some(*id));
+            if let Some(id) = present.find(|id| self.leads(*id)) {
+                let leader = self.replicas.get_mut(&id).unwrap();
+                if change.is_complete(&leader.members(), Some(id)) {
+                    return;
+                }
+                leader.change(change);
+            }
+            self.turn();
+        }
+        panic!("{change:?} does not complete");
+    }
+
     fn applied(&self, id: ReplicaId) -> usize {
         self.seen[&id].commands.lock().unwrap().len()
     }
@@ -161,6 +181,10 @@ impl ByHand {
     fn took_a_snapshot(&self, id: ReplicaId) -> bool {
         self.seen[&id].restored.load(Ordering::SeqCst)
     }
+}
+
+fn address(id: ReplicaId) -> SocketAddr {
+    ([127, 0, 0, 1], 7000 + id as u16).into()
 }
 
 fn follower(leader: ReplicaId) -> ReplicaId {
@@ -277,4 +301,50 @@ fn whoever_lost_its_disk_does_not_lead_before_it_knows_all() {
     assert!(group.applied(lost) < 70);
     group.away = None;
     group.until(|group| group.applied(lost) == 70 && group.applied(behind) == 70);
+}
+
+/// It believes that it is a learner, so it starts no election.
+#[test]
+fn a_replica_that_missed_its_promotion_finds_a_leader_that_joined_later() {
+    let (mut group, leader) = ByHand::new(10_000);
+    group.start(4, 4);
+    group.replicas.get_mut(&leader).unwrap().change(Change::Add { id: 4, address: address(4) });
+    group.until(|group| group.replicas[&4].members().learners.contains(&4));
+    group.stuck = Some(4);
+    group.until(|group| group.replicas[&leader].members().voters.contains(&4));
+    group.take_away(4);
+    group.start(4, 9);
+    group.stuck = None;
+    group.start(5, 5);
+    group.complete(Change::Add { id: 5, address: address(5) });
+    group.complete(Change::Transfer { to: 5 });
+    group.propose(5, 1);
+    assert_eq!(group.replicas[&4].status().role, Role::Learner);
+    group.away = None;
+    group.until(|group| group.applied(4) == 1);
+    assert!(group.leads(5));
+}
+
+/// Its pre-votes go only to replicas that have been replaced.
+#[test]
+fn a_voter_finds_the_leader_through_a_replica_that_it_knows_as_a_learner() {
+    let (mut group, leader) = ByHand::new(10_000);
+    let stale = follower(leader);
+    let other = (1..=3).find(|id| ![leader, stale].contains(id)).unwrap();
+    group.start(4, 4);
+    group.take_away(4);
+    group.propose(leader, 1);
+    let first = Change::Replace { old: other, new: 4, address: address(4) };
+    group.replicas.get_mut(&leader).unwrap().change(first);
+    group.until(|group| group.replicas[&stale].members().learners.contains(&4));
+    group.take_away(stale);
+    group.complete(first);
+    group.start(5, 5);
+    group.complete(Change::Replace { old: leader, new: 5, address: address(5) });
+    group.complete(Change::Transfer { to: 5 });
+    group.propose(5, 1);
+    group.replicas.retain(|id, _| ![leader, other].contains(id));
+    group.away = None;
+    group.until(|group| group.applied(stale) == 2);
+    assert!(group.leads(5));
 }
