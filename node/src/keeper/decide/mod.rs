@@ -36,8 +36,9 @@ pub type Millis = u64;
 const KILL_PATIENCE: Millis = 30_000;
 /// For so long a keeper that leaves waits for a lease that would thaw a run, and for a killed one to go.
 const LEAVE_PATIENCE: Millis = 2_000;
-/// For so long after a lease that had lapsed is back, a fenced at-least-one is left to the node. It may have
-/// overlapped with its successor, and only an end by the node's hand tells the cell until when.
+/// A fenced at-least-one that is due to be killed is left to the node for this long. It may have overlapped
+/// with its successor, and the cell records the overlap only if the node ends the run. The keeper cannot rule
+/// an overlap out: the cell may have given the run up by timer before the fence reached any datastore.
 const NODE_PATIENCE: Millis = 1_500;
 /// An older survey may miss runs.
 const SURVEY_AGE_MAX: Millis = 2_000;
@@ -130,14 +131,13 @@ pub struct Keeper {
     /// `None` before the first survey.
     holds: Option<BTreeMap<RunId, Hold>>,
     leaves_since: Option<Millis>,
-    /// When a fence was last found beside a lease that had lapsed.
-    returned: Option<Millis>,
 }
 
 /// What was done to a run whose process is still there.
 #[derive(Clone, Copy, Debug)]
 enum Hold {
     Frozen { since: Millis },
+    LeftToNode { since: Millis },
     Killed { since: Millis, was_frozen: bool },
 }
 
@@ -151,7 +151,6 @@ impl Keeper {
             node: (Standing::Connected, now),
             holds: None,
             leaves_since: None,
-            returned: None,
         }
     }
 
@@ -190,7 +189,6 @@ impl Keeper {
         tenure.end(fences);
         for fence in fences.unwrap_or_default() {
             self.obedience.learn(fence, lapsed, now);
-            self.returned = lapsed.then_some(now).or(self.returned);
         }
         let tenures = &self.tenures;
         self.obedience.retain(|number| tenures.iter().any(|tenure| tenure.has(number)));
@@ -272,12 +270,14 @@ impl Keeper {
             (Activity::Executing | Activity::Frozen, _) => false,
         };
         let is_late = self.leaves_since.is_some_and(|since| now >= since + LEAVE_PATIENCE);
-        let is_nodes = !is_single
-            && self.leaves_since.is_none()
-            && self.returned.is_some_and(|since| now < since + NODE_PATIENCE);
-        let is_due = kill_at.is_some_and(|at| at <= now) && !is_nodes;
+        let is_due = kill_at.is_some_and(|at| at <= now);
+        let may_wait = is_due && !is_single && self.leaves_since.is_none();
         let (step, hold) = match hold {
             Some(Hold::Killed { .. }) => (Some(Step::Kill), hold),
+            None if may_wait => (None, Some(Hold::LeftToNode { since: now })),
+            Some(Hold::LeftToNode { since }) if may_wait && now < since + NODE_PATIENCE => {
+                (None, hold)
+            }
             _ if is_due || (is_single && !vouched && is_late) => {
                 (Some(Step::Kill), Some(Hold::Killed { since: now, was_frozen: is_frozen }))
             }
@@ -286,7 +286,7 @@ impl Keeper {
             None if is_single && !vouched => {
                 (Some(Step::Freeze), Some(Hold::Frozen { since: now }))
             }
-            None => (None, None),
+            Some(Hold::LeftToNode { .. }) | None => (None, None),
         };
         decision.steps.extend(step.map(|step| (run.id, step)));
         let (reset_at, is_settled) = match hold {
@@ -295,7 +295,7 @@ impl Keeper {
                 (ends.min(since + KILL_PATIENCE), now >= since + LEAVE_PATIENCE)
             }
             Some(Hold::Frozen { .. }) => (if is_frozen { Millis::MAX } else { ends }, false),
-            None => (ends, ends == Millis::MAX),
+            Some(Hold::LeftToNode { .. }) | None => (ends, ends == Millis::MAX),
         };
         decision.reset_at = decision.reset_at.min(reset_at);
         decision.over &= is_settled;

@@ -114,7 +114,7 @@ fn a_shorter_lease_counts_once_it_may_be_written_and_a_longer_one_once_it_is() {
 
 #[test]
 fn a_fenced_run_has_its_grace_and_the_fence_is_obeyed_once_it_is_gone() {
-    let mut host = Host::new(Promise::AtLeastOne);
+    let mut host = Host::new(Promise::ExactlyOne);
     host.renew(1_000, &[fence(3)]);
     assert_eq!(host.check(1_000, None).stops, fence(3).runs);
     host.renew(3_000, &[fence(3)]);
@@ -159,11 +159,44 @@ fn an_at_least_one_that_may_have_overlapped_is_left_to_the_node_for_a_moment() {
 }
 
 #[test]
+fn the_node_gets_the_same_time_to_kill_an_at_least_one_whatever_made_it_due() {
+    // The datastore that has the fence, the grace, when the fence is read, and when the run is due.
+    let cases = [
+        ("a fence without grace", 0, 0, 1_000, 1_000),
+        ("the grace ends", 0, 3, 1_000, 4_000),
+        ("its lease lapses during the grace", 0, 60, 1_000, 9_000),
+        ("its lease has lapsed, and another datastore has the fence", 1, 60, 11_000, 11_000),
+    ];
+    for (case, datastore, grace_seconds, read, due) in cases {
+        let mut host = Host::new(Promise::AtLeastOne);
+        for (now, fences) in [(read - 1_000, vec![]), (read, vec![fence(grace_seconds)])] {
+            host.keeper.renewals(now);
+            host.keeper.renewed(datastore, Some(&fences), now);
+        }
+        for now in [due, due + 1_499] {
+            let Decision { steps, stops, .. } = host.decide(now);
+            assert_eq!((steps, stops), (vec![], fence(0).runs), "{case}, at {now}");
+        }
+        assert_eq!(host.decide(due + 1_500).steps, [(RUN, Step::Kill)], "{case}");
+    }
+}
+
+#[test]
+fn a_keeper_that_leaves_does_not_wait_for_the_node_to_kill_a_fenced_run() {
+    let mut host = Host::new(Promise::AtLeastOne);
+    host.renew(1_000, &[fence(0)]);
+    host.check(1_000, None);
+    host.keeper.leave(1_100);
+    host.check(1_100, Some(Step::Kill));
+}
+
+#[test]
 fn a_run_that_outlives_its_kill_starves_the_watchdog() {
     let mut host = Host::new(Promise::AtLeastOne);
     host.renew(1_000, &[fence(0)]);
-    host.check(1_000, Some(Step::Kill));
-    assert_eq!(host.check(40_000, Some(Step::Kill)).reset_at, 31_000);
+    host.check(1_000, None);
+    host.check(2_500, Some(Step::Kill));
+    assert_eq!(host.check(40_000, Some(Step::Kill)).reset_at, 32_500);
 }
 
 #[test]
