@@ -255,4 +255,6 @@ fn sickness(world: &World, calm_since: u64) -> Option<String> {
 }
 
 #[cfg(test)]
+mod regressions;
+#[cfg(test)]
 mod tests;

@@ -1,0 +1,22 @@
+//! Seeds that found a bug. A change to the simulator can give a seed another history, so each bug also has a
+//! unit test next to its fix.
+
+use super::{Options, Trace, Verdict, run};
+
+#[track_caller]
+fn check(seed: u64) {
+    let report = run(Options { seed, steps: 10_000 }, Trace::default()).unwrap();
+    assert_eq!(report.verdict, Verdict::Pass, "{report:?}");
+}
+
+/// Replica 4 restarts from a snapshot in which it is a learner, and replica 5, which joined later, leads.
+#[test]
+fn a_replica_with_a_stale_membership_catches_up() {
+    check(279_820_944);
+}
+
+/// The keeper killed an overlapping run before its node could, so the exit had no status.
+#[test]
+fn the_overlap_of_a_fenced_run_is_recorded() {
+    check(771_001_770);
+}
