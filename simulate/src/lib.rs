@@ -7,7 +7,7 @@
 //! that must hold for the figures to mean anything.
 //!
 //! Simulators: `storm`, a whole cell under faults in virtual time, decided by a seed; `ha`, scenarios of
-//! high availability with what a peer did in them.
+//! high availability with their expected outcomes.
 //! [`history`] tells whether what clients saw, simulated or real, makes sense in any order.
 //!
 //! Promises: the hypervisor and the network are the only things that are simulated, and each

@@ -17,13 +17,13 @@ use std::path::PathBuf;
 pub enum Case {
     /// A cell whose schedulers, disks, networks and hosts fail, then heal; prints a line a seed.
     Cell(CellArguments),
-    /// Scenarios of high availability, held against what a peer did in them; prints a line a scenario.
+    /// Scenarios of high availability, judged by an expected outcome or a peer's; prints a line a scenario.
     Ha(HaArguments),
 }
 
 #[derive(Debug, clap::Args)]
 pub struct HaArguments {
-    /// As simulate/scenarios/ha.json of berth's sources.
+    /// A JSON file such as simulate/scenarios/availability.json in berth's sources.
     #[arg(long, value_name = "FILE")]
     scenarios: PathBuf,
     /// Only those lines, without the table for people on standard error.

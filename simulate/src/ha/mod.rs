@@ -1,8 +1,8 @@
-//! `berth simulate ha`: scenarios of another system's tests of high availability, replayed on ours.
+//! `berth simulate ha`: scenarios of high availability, judged by an expected outcome or by what a peer did.
 //!
 //! ```text
 //!  scenario ─► operator ─► world: leader (fleet, planner, detector, mover) ◄─► hosts (keeper, witness)
-//!                 │           └─► events ─► verdict ◄─ what the peer did
+//!                 │           └─► events ─► verdict ◄─ expectation, or what the peer did
 //!              translate
 //! ```
 //!
@@ -10,6 +10,7 @@
 //! depends on a scenario's name. Simulated are time, machines (a start takes a second, a migration five), the network
 //! and one shared datastore. Does not: replicate, or let schedulers fail; `storm` does.
 
+mod expectation;
 mod host;
 mod leader;
 mod operator;
@@ -25,7 +26,8 @@ pub use scenario::{Event, Scenario};
 use berth_model::Rejection;
 use operator::Operator;
 use scenario::Layout;
-use serde::Serialize;
+use serde::de::{Error as _, IgnoredAny};
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
 /// So long a run goes on after its last round.
@@ -47,6 +49,9 @@ pub struct Report {
     /// From the loss of its host until it ran again; of several times the longest.
     pub recovery_seconds: BTreeMap<String, u64>,
     pub events: Vec<Event>,
+    /// Whether it was judged against a peer. If not, the peer's figures are empty.
+    #[serde(skip)]
+    pub has_peer: bool,
     #[serde(skip)]
     pub peer_moves: usize,
     /// What the peer took after the same fault.
@@ -74,8 +79,20 @@ enum Trouble {
     Refused(#[from] Rejection),
 }
 
-/// All scenarios of a file.
+/// All scenarios of a file. Each must have exactly one of `expect` and `peer`.
 pub fn read(text: &str) -> Result<Vec<Scenario>, serde_json::Error> {
+    #[derive(Deserialize)]
+    struct Outcome {
+        name: String,
+        expect: Option<IgnoredAny>,
+        peer: Option<IgnoredAny>,
+    }
+    for Outcome { name, expect, peer } in serde_json::from_str::<Vec<Outcome>>(text)? {
+        if expect.is_some() == peer.is_some() {
+            let why = format!("scenario {name} needs exactly one of `expect` and `peer`");
+            return Err(serde_json::Error::custom(why));
+        }
+    }
     serde_json::from_str(text)
 }
 
@@ -104,6 +121,7 @@ pub fn run(scenario: &Scenario) -> Report {
         moves: verdict::moves(&events),
         recovery_seconds: BTreeMap::new(),
         events,
+        has_peer: scenario.expect.is_none(),
         peer_moves: scenario.peer.moves,
         peer_recovery_seconds: BTreeMap::new(),
     };
@@ -127,8 +145,13 @@ pub fn text(reports: &[Report]) -> String {
     let (mut lines, mut compared, mut halved) = (Vec::new(), 0, 0);
     for report in reports {
         let Report { scenario, moves, peer_moves, reason, .. } = report;
+        let peer = |figure: String| {
+            if report.has_peer { format!(" (peer {figure})") } else { String::new() }
+        };
         lines.push(match report.verdict {
-            Verdict::Pass => format!("{scenario:<width$}  pass, moves {moves} (peer {peer_moves})"),
+            Verdict::Pass => {
+                format!("{scenario:<width$}  pass, moves {moves}{}", peer(peer_moves.to_string()))
+            }
             Verdict::Fail => format!("{scenario:<width$}  FAILED: {reason}"),
             Verdict::NotApplicable => format!("{scenario:<width$}  not applicable: {reason}"),
         });
@@ -138,17 +161,19 @@ pub fn text(reports: &[Report]) -> String {
             halved += usize::from(theirs.is_some_and(|theirs| 2 * seconds <= *theirs));
             let theirs = theirs.map_or_else(|| "none".to_owned(), |seconds| format!("{seconds} s"));
             lines.push(format!(
-                "{:<width$}    {service} runs again after {seconds} s (peer {theirs})",
-                ""
+                "{:<width$}    {service} runs again after {seconds} s{}",
+                "",
+                peer(theirs)
             ));
         }
     }
     let count = |verdict| reports.iter().filter(|report| report.verdict == verdict).count();
     let [pass, fail, foreign] = [Verdict::Pass, Verdict::Fail, Verdict::NotApplicable].map(count);
-    lines.push(format!(
-        "{pass} pass, {fail} fail, {foreign} not applicable; {halved} of {compared} recoveries take at most half the \
-         peer's time"
-    ));
+    let mut sums = format!("{pass} pass, {fail} fail, {foreign} not applicable");
+    if reports.iter().any(|report| report.has_peer) {
+        sums += &format!("; {halved} of {compared} recoveries take at most half the peer's time");
+    }
+    lines.push(sums);
     lines.join("\n")
 }
 

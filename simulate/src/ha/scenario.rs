@@ -3,6 +3,7 @@
 //! Promises: a command that is not understood is an error of the file, and never passed over. Does not: say what
 //! any of it means for a cell; `translate` and `operator` do.
 
+use super::expectation::Expectation;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -29,20 +30,27 @@ pub struct Scenario {
     #[serde(default)]
     pub rules: Vec<Rule>,
     pub rounds: Vec<Vec<Order>>,
+    /// Empty if the scenario has `expect` instead.
+    #[serde(default)]
     pub peer: Peer,
+    #[serde(default)]
+    pub expect: Option<Expectation>,
 }
 
 #[derive(Clone, Debug, Deserialize)]
 pub struct Host {
+    #[serde(default)]
     pub power: Switch,
+    #[serde(default)]
     pub network: Switch,
     #[serde(flatten)]
     pub size: Size,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Switch {
+    #[default]
     On,
     Off,
 }
@@ -113,7 +121,7 @@ pub enum Affinity {
 }
 
 /// What the peer itself did.
-#[derive(Clone, Debug, Deserialize)]
+#[derive(Clone, Debug, Default, Deserialize)]
 pub struct Peer {
     pub events: Vec<Event>,
     pub final_node: BTreeMap<String, String>,

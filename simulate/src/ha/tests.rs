@@ -1,16 +1,70 @@
-//! The scenarios of the peer, and how their verdicts come about.
+//! The scenarios of `docs/availability.md`, and how verdicts come about.
 
 use super::*;
 use serde_json::{Value, json};
 
-const SCENARIOS: &str = include_str!("../../scenarios/ha.json");
+const SCENARIOS: &str = include_str!("../../scenarios/availability.json");
 
 #[test]
-fn no_scenario_of_the_peer_fails() {
+fn every_scenario_of_the_availability_guide_passes() {
     let reports: Vec<Report> = read(SCENARIOS).unwrap().iter().map(run).collect();
     let count = |verdict| reports.iter().filter(|report| report.verdict == verdict).count();
     let counts = [Verdict::Pass, Verdict::Fail, Verdict::NotApplicable].map(count);
-    assert_eq!(counts, [60, 0, 1], "{}", text(&reports));
+    assert_eq!(counts, [44, 0, 0], "{}", text(&reports));
+}
+
+/// So none of them passes on a cell that reacts to nothing.
+#[test]
+fn no_scenario_passes_before_its_first_command() {
+    for scenario in read(SCENARIOS).unwrap() {
+        let mut operator = Operator::new(&scenario).unwrap();
+        while operator.world.leader.now < scenario.timetable()[0].0 * 1000 {
+            operator.tick().unwrap();
+        }
+        let judged = verdict::judge(&scenario, &operator.world.events, &operator.world.layout());
+        assert!(judged.is_err(), "{}", scenario.name);
+    }
+}
+
+#[test]
+fn a_scenario_needs_exactly_one_outcome() {
+    let bare = json!({"name": "s", "hosts": {}, "rounds": []});
+    let mut both = bare.clone();
+    both["expect"] = json!({"events": {}, "running": {}});
+    both["peer"] = json!({"events": [], "final_node": {}, "final_state": {}, "moves": 0});
+    for scenario in [bare, both] {
+        let error = read(&json!([scenario]).to_string()).unwrap_err().to_string();
+        assert_eq!(error, "scenario s needs exactly one of `expect` and `peer`");
+    }
+}
+
+#[test]
+fn an_expectation_excuses_neither_a_missing_fence_nor_a_broken_rule() {
+    let rule = json!({"kind": "node-affinity", "name": "r", "services": ["vm-1"], "nodes": {"a": 1}, "strict": 1});
+    let mut scenario = scenario(&[], &json!([rule]));
+    let events = json!({"a": ["fenced"], "vm-1": ["started a", "started b"]});
+    let expect = json!({"events": events, "running": {"vm-1": "b"}});
+    scenario.expect = serde_json::from_value(expect).unwrap();
+    let layout = Layout::from([("vm-1".to_owned(), "b".to_owned())]);
+    let mut events = scenario.peer.events.clone();
+    assert_eq!(verdict::judge(&scenario, &events, &layout).unwrap_err(), "(b) rule r is broken");
+    scenario.rules.clear();
+    assert_eq!(verdict::judge(&scenario, &events, &layout), Ok(()));
+    events.swap(1, 2);
+    assert!(verdict::judge(&scenario, &events, &layout).unwrap_err().starts_with("(a)"));
+}
+
+#[test]
+fn the_table_names_a_peer_only_where_there_is_one() {
+    let compared = text(&[check(&["", "power a off"])]);
+    assert!(compared.contains("pass, moves 0 (peer 0)\n"), "{compared}");
+    assert!(compared.contains(" s (peer 121 s)\n"), "{compared}");
+    assert!(
+        compared.ends_with("1 of 1 recoveries take at most half the peer's time"),
+        "{compared}"
+    );
+    let own = text(&[run(&read(SCENARIOS).unwrap()[0])]);
+    assert!(own.contains("runs again after") && !own.contains("peer"), "{own}");
 }
 
 /// Three hosts; `vm-1` runs on the first, and for the peer on the second from second 241 on.
@@ -67,8 +121,8 @@ fn a_command_without_counterpart_is_named_and_an_unknown_one_is_an_error() {
     let report = check(&["skip-round crm 2"]);
     assert_eq!(report.verdict, Verdict::NotApplicable);
     assert!(report.reason.contains("skip-round crm 2"), "{report:?}");
-    let error = read(&SCENARIOS.replace("power node1 on", "power node1 up")).unwrap_err();
-    assert!(error.to_string().contains("`power node1 up` is no command"), "{error}");
+    let error = read(&SCENARIOS.replace("power h1 on", "power h1 up")).unwrap_err();
+    assert!(error.to_string().contains("`power h1 up` is no command"), "{error}");
 }
 
 #[test]

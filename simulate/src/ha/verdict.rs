@@ -1,4 +1,4 @@
-//! Whether a run of a scenario passes, by the rules (a) to (e) of `scenarios/README.md`.
+//! Whether a run of a scenario passes, by its `expect` or by the rules (a) to (e) of `scenarios/README.md`.
 //!
 //! Promises: it looks only at the scenario and at what a report shows, and reads the peer's events as it reads ours.
 
@@ -17,6 +17,13 @@ pub struct Loss {
 /// Names the first rule that is not met. `layout` is what runs at the end.
 pub fn judge(scenario: &Scenario, events: &[Event], layout: &Layout) -> Result<(), String> {
     fenced_first(events).map_err(|why| format!("(a) {why}"))?;
+    if let Some(expectation) = &scenario.expect {
+        let mut required = scenario.enabled_rules().filter(|rule| rule.is_required());
+        if let Some(rule) = required.find(|rule| !rule.holds(layout)) {
+            return Err(format!("(b) rule {} is broken", rule.name));
+        }
+        return expectation.check(events, layout);
+    }
     let theirs = peer_layout(scenario);
     if let Some(rule) =
         scenario.enabled_rules().find(|rule| rule.holds(&theirs) && !rule.holds(layout))
