@@ -243,15 +243,16 @@ fn taken(free: Resources, charge: Resources) -> Option<Resources> {
 mod tests {
     use super::*;
     use crate::mix::host_size;
+    use crate::trace::generated;
 
     fn options(trace: Option<Source>, host: Resources) -> Options {
         Options { trace, first: 200, host, batch: 10, moves: Permille(200), seed: 1 }
     }
 
     #[test]
-    fn a_real_mix_is_packed_no_worse_than_first_fit_and_not_below_the_bound() {
-        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/traces/azure-excerpt.csv");
-        let trace = Some(Source::Azure(path.into()));
+    fn a_trace_is_packed_no_worse_than_first_fit_and_not_below_the_bound() {
+        let azure = generated::azure(1);
+        let trace = Some(azure.source.clone());
         let sheet = run(&options(trace, host_size(16, 112))).unwrap();
         assert_eq!(sheet.failed(), 0, "{}", sheet.text());
         let value = |figure| sheet.value("azure", figure).unwrap();

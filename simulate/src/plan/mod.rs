@@ -133,6 +133,7 @@ pub fn run_growth(
 mod tests {
     use super::*;
     use crate::sheet::Line;
+    use crate::trace::generated;
 
     fn options() -> Options {
         Options {
@@ -160,23 +161,11 @@ mod tests {
 
     #[test]
     fn traces_are_planned_and_the_azure_one_replayed() {
-        let at = |name: &str| format!("{}/traces/{name}", env!("CARGO_MANIFEST_DIR"));
-        let sources = [
-            format!("azure:{}", at("azure-excerpt.csv")),
-            format!(
-                "huawei:{},{},{}",
-                at("huawei-hosts-excerpt.csv"),
-                at("huawei-racks-excerpt.csv"),
-                at("huawei-requests-excerpt.csv")
-            ),
-            format!(
-                "alibaba:{},{}",
-                at("alibaba-nodes-made-up.csv"),
-                at("alibaba-pods-made-up.csv")
-            ),
-        ];
-        for source in sources {
-            let trace = Some(source.parse().unwrap());
+        let at = |name: &str| Path::new(env!("CARGO_MANIFEST_DIR")).join("traces").join(name);
+        let (nodes, pods) = (at("alibaba-nodes-made-up.csv"), at("alibaba-pods-made-up.csv"));
+        let (azure, huawei) = (generated::azure(1), generated::huawei(1));
+        for source in [&azure.source, &huawei.source, &Source::Alibaba { nodes, pods }] {
+            let trace = Some(source.clone());
             let sheet = run(&Options { trace, planners: 1, ..options() }).unwrap();
             let failed: Vec<_> = sheet
                 .lines()
@@ -190,7 +179,7 @@ mod tests {
                 )
             };
             assert_eq!(failed.iter().find(rejected), None, "{}", sheet.text());
-            assert_eq!(sheet.value("replay", "bound").is_some(), source.starts_with("azure"));
+            assert_eq!(sheet.value("replay", "bound").is_some(), *source == azure.source);
         }
     }
 

@@ -232,11 +232,11 @@ fn violations(fleet: &Fleet, placed: &[(Request, HostId)]) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::trace::huawei::tests::excerpt;
+    use crate::trace::generated;
 
     #[test]
     fn violations_are_seen() {
-        let trace = excerpt();
+        let trace = generated::huawei(1).records;
         let replay = Replay::new(&trace, Strategy::Pack, 1).unwrap();
         let fleet = replay.engine.fleet();
         let hosts: Vec<HostId> = fleet.hosts().map(|host| host.id).collect();

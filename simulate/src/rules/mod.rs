@@ -94,6 +94,7 @@ fn by_kind(options: &Options) -> Result<Sheet, RulesError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::trace::generated;
 
     fn options() -> Options {
         let strategy = Strategy::Spread;
@@ -121,18 +122,17 @@ mod tests {
 
     #[test]
     fn the_rules_of_a_trace_are_kept() {
-        let at = |name: &str| format!("{}/traces/{name}", env!("CARGO_MANIFEST_DIR"));
-        let source = format!(
-            "huawei:{},{},{}",
-            at("huawei-hosts-excerpt.csv"),
-            at("huawei-racks-excerpt.csv"),
-            at("huawei-requests-excerpt.csv")
-        );
-        let trace = Some(source.parse().unwrap());
+        let huawei = generated::huawei(1);
+        let trace = Some(huawei.source.clone());
         let sheet = run(&Options { trace, ..options() }).unwrap();
         assert_eq!(sheet.failed(), 0, "{}", sheet.text());
-        let azure = format!("azure:{}", at("azure-excerpt.csv"));
-        let trace = Some(azure.parse().unwrap());
+        for case in ["huawei-pack", "huawei-spread", "huawei-balance"] {
+            let value = |figure| sheet.value(case, figure).unwrap();
+            assert!(value("placed") > 100.0, "{}", sheet.text());
+            assert!(value("refused_for_its_rule") > 0.0, "{}", sheet.text());
+        }
+        let azure = generated::azure(1);
+        let trace = Some(azure.source.clone());
         assert!(matches!(run(&Options { trace, ..options() }), Err(RulesError::NoRules("azure"))));
     }
 }

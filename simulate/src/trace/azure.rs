@@ -109,25 +109,22 @@ pub fn demand(size: Resources) -> Demand {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    fn excerpt() -> Azure {
-        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/traces/azure-excerpt.csv");
-        Azure::read(Path::new(path)).unwrap()
-    }
+    use crate::trace::{Trace, generated};
 
     #[test]
-    fn the_excerpt_reads_as_it_is_written() {
-        let azure = excerpt();
+    fn a_trace_reads_as_it_is_written() {
+        let written = generated::azure(1);
+        let Trace::Azure(azure) = written.source.read().unwrap() else { panic!("another kind") };
         assert_eq!(azure.requests.len(), 200);
-        let first = azure.requests[0];
-        assert_eq!(first.size, Resources { cpu: MilliCpus(8000), memory: Bytes::gib(14) });
-        assert_eq!((first.arrives, first.lives), (1_800_000, Some(300)));
-        assert!(azure.requests.iter().any(|request| request.lives.is_none()));
+        assert_eq!(azure.requests, written.records.requests);
+        for lives in [None, Some(0), Some(550)] {
+            assert!(azure.requests.iter().any(|request| request.lives == lives), "{lives:?}");
+        }
     }
 
     #[test]
     fn everything_comes_once_and_leaves_after_it_came() {
-        let azure = excerpt();
+        let azure = generated::azure(1).records;
         let events = azure.events();
         let mut here = vec![false; azure.requests.len()];
         for event in &events {

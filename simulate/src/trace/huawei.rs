@@ -119,25 +119,26 @@ impl Request {
 }
 
 #[cfg(test)]
-pub(crate) mod tests {
+mod tests {
     use super::*;
-
-    pub fn excerpt() -> Huawei {
-        let at = |name: &str| Path::new(env!("CARGO_MANIFEST_DIR")).join("traces").join(name);
-        let [hosts, racks, requests] = ["huawei-hosts", "huawei-racks", "huawei-requests"]
-            .map(|name| at(&format!("{name}-excerpt.csv")));
-        Huawei::read(&hosts, &racks, &requests).unwrap()
-    }
+    use crate::trace::{Trace, generated};
 
     #[test]
-    fn the_excerpt_reads_as_it_is_written() {
-        let huawei = excerpt();
+    fn a_trace_reads_as_it_is_written() {
+        let written = generated::huawei(1);
+        let Trace::Huawei(huawei) = written.source.read().unwrap() else { panic!("another kind") };
         assert_eq!((huawei.hosts.len(), huawei.requests.len()), (60, 200));
-        let first = &huawei.hosts[0];
-        assert_eq!(first.numa[1], Resources { cpu: MilliCpus(32_000), memory: Bytes::gib(64) });
-        assert_eq!(first.facts().supply.domain, [("rack".to_owned(), "0".to_owned())]);
-        let request = huawei.requests[0];
-        assert_eq!(request.rule, Some(Grouped::FaultDomain { group: 0, domain: 1 }));
+        assert_eq!(huawei.hosts, written.records.hosts);
+        assert_eq!(huawei.requests, written.records.requests);
+        assert_eq!(huawei.hosts[0].facts().supply.domain, [("rack".to_owned(), "0".to_owned())]);
+        for rule in [
+            None,
+            Some(Grouped::Affinity { group: 1 }),
+            Some(Grouped::AntiAffinity { group: 1 }),
+            Some(Grouped::FaultDomain { group: 0, domain: 1 }),
+        ] {
+            assert!(huawei.requests.iter().any(|request| request.rule == rule), "{rule:?}");
+        }
         assert!(huawei.requests.iter().any(|request| request.numa == 2));
     }
 }

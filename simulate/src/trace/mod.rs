@@ -14,6 +14,8 @@
 pub mod alibaba;
 pub mod azure;
 mod columns;
+#[cfg(test)]
+pub(crate) mod generated;
 pub mod huawei;
 
 use alibaba::Alibaba;
@@ -135,6 +137,8 @@ mod tests {
     #[test]
     fn a_source_is_a_kind_and_its_files() {
         assert_eq!("azure:a.csv".parse::<Source>().unwrap(), Source::Azure("a.csv".into()));
+        let huawei = Source::Huawei { hosts: "h".into(), racks: "r".into(), requests: "q".into() };
+        assert_eq!("huawei:h,r,q".parse::<Source>().unwrap(), huawei);
         let alibaba = Source::Alibaba { nodes: "n".into(), pods: "p.gz".into() };
         assert_eq!("alibaba:n,p.gz".parse::<Source>().unwrap(), alibaba);
         for wrong in ["", "azure", "azure:", "azure:a,b", "huawei:a,b", "alibaba:a,", "google:a"] {
