@@ -26,6 +26,7 @@ commands:
   suites [NAME...] [--host tcp://...] [--registry HOST:PORT]
                            run the public suites for Docker's API against an endpoint that is up, which
                            loses its containers; `suites --help` has the rest
+  suites --data DIR        run the outside data sets in DIR (docs/data-sets.md); needs no endpoint
   images                   make the images busybox, hello-world, debian, redis, nginx, postgres,
                            python, openjdk, fio; print where
   assets [--refresh]       prepare the guest's kernel and initramfs; print where

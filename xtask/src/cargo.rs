@@ -147,7 +147,7 @@ impl Workspace {
     }
 
     /// Standard output of ours is for answers alone, so Cargo's goes elsewhere.
-    fn cargo<I: IntoIterator<Item: AsRef<std::ffi::OsStr>>>(&self, arguments: I) -> Command {
+    pub fn cargo<I: IntoIterator<Item: AsRef<std::ffi::OsStr>>>(&self, arguments: I) -> Command {
         let mut cargo = process::command(program());
         cargo.args(arguments).current_dir(&self.root).stdout(Stdio::from(std::io::stderr()));
         cargo

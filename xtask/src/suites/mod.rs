@@ -1,6 +1,9 @@
 //! `cargo xtask suites`: the public test suites for Docker's API against an endpoint that is up.
 //!
 //! It prepares images and programs; `tests/suites/run.py` fetches the suites, runs and counts them.
+//! With `--data` it runs the outside data sets instead; see [`data`].
+
+mod data;
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -16,6 +19,9 @@ use crate::steps::Steps;
 use crate::tools;
 
 pub fn run(install: bool, arguments: Vec<OsString>) -> Result<()> {
+    if arguments.iter().any(|argument| argument.to_string_lossy().starts_with(data::OPTION)) {
+        return data::run(&arguments);
+    }
     let mut steps = Steps::new();
     let apt = Apt::new(install);
     let cache = Cache::open()?;
