@@ -87,7 +87,7 @@ mod tests {
 
     #[test]
     fn an_overhead_on_each_shape_costs_little() {
-        let amounts = [(1792 + 25, 6856), (3584 + 25, 1859), (7168 + 25, 725), (14_336 + 25, 301)];
+        let amounts = [(1792 + 25, 27), (3584 + 25, 9), (7168 + 25, 3), (14_336 + 25, 1)];
         let step = Step::choose(112 << 10, 2048, &amounts);
         let whole: u128 = amounts.iter().map(|&(a, n)| u128::from(a) * u128::from(n)).sum();
         assert!(loss(step.size, &amounts) * 50 < whole, "{step:?}");
