@@ -87,7 +87,8 @@ impl Workspace {
     pub fn build_guest(&self) -> Result<PathBuf> {
         let theirs = env::var("RUSTFLAGS").unwrap_or_default();
         let mut cargo = self.cargo(["build", "--profile", "guest", "--target", GUEST_TARGET]);
-        cargo.args(["--package", "berth-guest"]);
+        // Quiet, because it runs beside the main build.
+        cargo.args(["--package", "berth-guest", "--quiet"]);
         cargo.env("RUSTFLAGS", format!("{theirs} {GUEST_FLAGS}").trim_start());
         succeed(cargo.env_remove("CARGO_ENCODED_RUSTFLAGS"))?;
         Ok(self.target.join(GUEST_TARGET).join("guest/berth-guest"))
@@ -107,6 +108,12 @@ impl Workspace {
         Ok(self.target.join("debug/berth"))
     }
 
+    /// Builds an example of any crate and returns the file.
+    pub fn build_example(&self, name: &str) -> Result<PathBuf> {
+        succeed(self.dev(&["build"]).args(["--workspace", "--example", name]))?;
+        Ok(self.target.join("debug/examples").join(name))
+    }
+
     /// Runs seeds 1 to `count` of the simulator, fully optimised; see `simulate/src/storm`.
     pub fn run_storms(&self, count: u32) -> Result<()> {
         let mut cargo = self.cargo(["run", "--release", "--package=berth-simulate"]);
@@ -121,8 +128,7 @@ impl Workspace {
         environment: &[(String, OsString)],
     ) -> Result<()> {
         let agent = self.build_guest()?;
-        succeed(self.dev(&["build"]).args(["--workspace", "--example=real_guest"]))?;
-        let mut cases = process::command(self.target.join("debug/examples/real_guest"));
+        let mut cases = process::command(self.build_example("real_guest")?);
         cases.arg(agent).arg(busybox).arg(self.target.join("tmp/guest")).current_dir(&self.root);
         succeed(cases.envs(environment.iter().map(|(name, value)| (name, value))))
     }
@@ -147,7 +153,7 @@ impl Workspace {
     }
 
     /// Standard output of ours is for answers alone, so Cargo's goes elsewhere.
-    pub fn cargo<I: IntoIterator<Item: AsRef<std::ffi::OsStr>>>(&self, arguments: I) -> Command {
+    fn cargo<I: IntoIterator<Item: AsRef<std::ffi::OsStr>>>(&self, arguments: I) -> Command {
         let mut cargo = process::command(program());
         cargo.args(arguments).current_dir(&self.root).stdout(Stdio::from(std::io::stderr()));
         cargo

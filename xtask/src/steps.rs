@@ -39,11 +39,21 @@ impl Steps {
         outcome.with_context(|| format!("{name} failed; {advice}"))
     }
 
-    /// Adds the steps that another thread took meanwhile.
-    pub fn include(&mut self, other: Steps) {
+    /// Takes the steps of `first` and, on another thread, those of `second`. Waits for both, even if one fails.
+    pub fn in_parallel<A, B: Send>(
+        &mut self,
+        first: impl FnOnce(&mut Steps) -> Result<A>,
+        second: impl FnOnce(&mut Steps) -> Result<B> + Send,
+    ) -> Result<(A, B)> {
+        let mut other = Steps::new();
+        let (first, second) = std::thread::scope(|scope| {
+            let second = scope.spawn(|| second(&mut other));
+            (first(self), second.join())
+        });
         let marked =
             |taken: Taken| Taken { name: format!("{} (in parallel)", taken.name), ..taken };
         self.taken.extend(other.taken.into_iter().map(marked));
+        Ok((first?, second.unwrap_or_else(|panic| std::panic::resume_unwind(panic))?))
     }
 
     /// The table of durations.

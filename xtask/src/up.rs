@@ -19,7 +19,6 @@ use crate::tools;
 
 pub fn up(install: bool, release: bool, arguments: Vec<OsString>) -> Result<()> {
     let mut steps = Steps::new();
-    let apt = Apt::new(install);
     let workspace = Workspace::find()?;
     let cache = Cache::open()?;
     let (profile, mut tools) = match release {
@@ -27,14 +26,22 @@ pub fn up(install: bool, release: bool, arguments: Vec<OsString>) -> Result<()> 
         false => (Profile::Minimal, Vec::new()),
     };
     tools.extend(tools::to_run());
-    steps.step("programs", "install what is named below and try again", || apt.ensure(&tools))?;
-    let busybox =
-        steps.step("busybox", "Debian's archive must be reachable the first time", || {
-            images::prepare_busybox(&cache, &apt)
-        })?;
-    let assets = assets::prepare(&mut steps, &workspace, &cache, &apt, false)?;
-    let berth =
-        steps.step("berth", "see Cargo's messages above", || workspace.build_berth(profile))?;
+    steps.step("programs", "install what is named below and try again", || {
+        Apt::new(install).ensure(&tools)
+    })?;
+    // Neither build keeps two cores busy to its end.
+    let (berth, (assets, busybox)) = steps.in_parallel(
+        |steps| {
+            steps.step("berth", "see Cargo's messages above", || workspace.build_berth(profile))
+        },
+        |steps| {
+            let apt = Apt::new(install);
+            let advice = "Debian's archive must be reachable the first time";
+            let busybox =
+                steps.step("busybox", advice, || images::prepare_busybox(&cache, &apt))?;
+            Ok((assets::prepare(steps, &workspace, &cache, &apt, false)?, busybox))
+        },
+    )?;
     say(&format!("starting {} up", berth.display()));
     let mut run = command(&berth);
     run.arg("up").arg("--assets").arg(assets).arg("--preload").arg(busybox).args(arguments);

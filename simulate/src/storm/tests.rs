@@ -126,13 +126,12 @@ pub(super) fn first_seed(long: bool) -> u64 {
     }
 }
 
-/// As many seeds as fit into half a minute on all cores, or into 18 with `BERTH_LONG=1`.
+/// 128 seeds, or with `BERTH_LONG=1` as many as fit into 18 minutes on all cores.
 #[test]
 fn cells_come_through_every_storm() {
     let long = std::env::var_os("BERTH_LONG").is_some();
     let first = first_seed(long);
     tell(&format!("storms begin with seed {first}"));
-    let time = Duration::from_secs(if long { 18 * 60 } else { 25 });
     let (began, mut seeds, mut steps) = (crate::clock::now(), 0, 0);
     let took = run_many_of(run_group, first..u64::MAX, STEPS, |report| {
         let seed = report.seed;
@@ -143,12 +142,12 @@ fn cells_come_through_every_storm() {
              its trace: cargo run -p berth-simulate --example storm -- {seed} {STEPS} > trace"
         );
         (seeds, steps) = (seeds + 1, steps + report.steps);
-        began.elapsed() < time
+        if long { began.elapsed() < Duration::from_secs(18 * 60) } else { seeds < 128 }
     });
     let minutes = took.unwrap().as_secs_f64() / 60.0;
     let (pace, millions) = (seeds as f64 / minutes, steps as f64 / minutes * 60.0 / 1e6);
     tell(&format!("{seeds} seeds, {pace:.0} a minute, {millions:.0} million steps an hour"));
-    assert!(seeds >= 4, "storms take too long to mean anything");
+    assert!(seeds >= 128, "storms take too long to mean anything");
 }
 
 fn first_failure(seeds: std::ops::Range<u64>) -> Option<Report> {

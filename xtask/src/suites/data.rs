@@ -88,8 +88,9 @@ pub fn run(arguments: &[OsString]) -> Result<()> {
             report(name, trace.run(berth));
         }
     }
-    let mut walk = workspace.cargo(["run", "--package=berth-api", "--example=check_api_document"]);
-    let walked = succeed(walk.arg("--").arg(directory.join(API_DOCUMENT)));
+    let walked = workspace
+        .build_example("check_api_document")
+        .and_then(|check| succeed(command(check).arg(directory.join(API_DOCUMENT))));
     report(API_DOCUMENT, walked.map(|()| "pass".to_owned()));
     ensure!(failed.is_empty(), "these data sets failed: {}", failed.join(", "));
     Ok(())

@@ -9,9 +9,8 @@ pub mod parts;
 mod runs;
 
 use std::ffi::OsString;
-use std::thread;
 
-use anyhow::{Result, anyhow};
+use anyhow::Result;
 
 use crate::arguments::{Length, TestOptions};
 use crate::cache::Cache;
@@ -89,19 +88,13 @@ fn prepare(
     steps.step("programs", "install what is named below and try again", || {
         Apt::new(install).ensure(&tools)
     })?;
-    let mut beside = Steps::new();
-    let (berth, fixtures) = thread::scope(|scope| {
-        let fixtures = scope.spawn(|| match guests {
-            true => fixtures::prepare(&mut beside, workspace, install),
-            false => Ok(Vec::new()),
-        });
-        let built =
-            check(steps).and_then(|()| steps.step("build", SEE_CARGO, || workspace.build_tests()));
-        (built, fixtures.join())
-    });
-    steps.include(beside);
-    let berth = berth?;
-    let mut environment = fixtures.map_err(|_| anyhow!("preparing the fixtures panicked"))??;
+    let (berth, mut environment) = steps.in_parallel(
+        |steps| {
+            check(steps)?;
+            steps.step("build", SEE_CARGO, || workspace.build_tests())
+        },
+        |steps| if guests { fixtures::prepare(steps, workspace, install) } else { Ok(Vec::new()) },
+    )?;
     environment.push(("BERTH_BIN".to_owned(), berth.into()));
     Ok(environment)
 }
