@@ -90,7 +90,8 @@ pub fn websocket(accept: HeaderValue) -> Answer {
     answer
 }
 
-fn switching(protocol: &'static str, content: Option<&'static str>) -> Answer {
+/// The answer after which the connection speaks `protocol`.
+pub fn switching(protocol: &'static str, content: Option<&'static str>) -> Answer {
     let mut answer = answer(StatusCode::SWITCHING_PROTOCOLS, content, whole(Bytes::new()));
     let headers = answer.headers_mut();
     headers.insert(header::CONNECTION, HeaderValue::from_static("Upgrade"));

@@ -6,7 +6,9 @@ use super::peer::Peer;
 use super::query::Query;
 use super::routes::{self, Endpoint, Served};
 use super::version::ApiVersion;
-use super::{Docker, containers, disk_use, events, images, networks, system, telling, volumes};
+use super::{
+    Docker, build, containers, disk_use, events, images, networks, system, telling, volumes,
+};
 use crate::access::{self, Caller, Claim, Denied, Need};
 use crate::bringing::Bringing;
 use berth_metrics::api::{DOCKER, NO_ROUTE};
@@ -15,7 +17,7 @@ use berth_model::{ContainerVm, Deed, EndpointId, RequestId};
 use berth_scheduler::{Accepted, Consistency, Fleet, Request as Wish, Scheduler, SubmitError};
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, LengthLimitError, Limited};
-use hyper::body::Incoming;
+use hyper::body::{Body as _, Incoming};
 use hyper::{Method, Request, StatusCode};
 use std::sync::Arc;
 use std::time::Duration;
@@ -75,7 +77,7 @@ type Route = Option<(&'static str, &'static str)>;
 async fn respond(
     docker: Arc<Docker>,
     peer: Arc<Peer>,
-    request: Request<Incoming>,
+    mut request: Request<Incoming>,
 ) -> (Route, Answer) {
     let path = request.uri().path();
     let (version, path) = match ApiVersion::split(path) {
@@ -91,13 +93,23 @@ async fn respond(
         return (None, answer::error(&DockerError::not_found("page not found")));
     };
     let route = Some((matched.method, matched.template));
-    let endpoint = match matched.served {
-        Served::By(endpoint) => endpoint,
-        Served::NotYet(reason) => return (route, answer::error(&DockerError::not_yet(reason))),
-        Served::Never(reason) => return (route, answer::error(&DockerError::not_yet(reason))),
-        Served::Absent(reason) => return (route, answer::error(&DockerError::unavailable(reason))),
-    };
     let claim = claim(&peer, &request);
+    let served = match matched.served {
+        Served::By(endpoint) => Ok(endpoint),
+        Served::NotYet(reason) | Served::Never(reason) => Err(DockerError::not_yet(reason)),
+        Served::Absent(reason) => Err(DockerError::unavailable(reason)),
+    };
+    let endpoint = match served {
+        Ok(endpoint) => endpoint,
+        Err(error) => {
+            // Such as a build context. An unauthenticated client's upload is not waited for.
+            let has_body = !request.body().is_end_stream();
+            if has_body && admit(&docker, claim, Endpoint::Ping).await.is_ok() {
+                hear_out(drain(request.body_mut())).await;
+            }
+            return (route, answer::error(&error));
+        }
+    };
     let caller = match admit(&docker, claim, endpoint).await {
         Ok(caller) => caller,
         Err(denied) => return (route, answer::error(&denied.into())),
@@ -188,6 +200,7 @@ async fn dispatch(endpoint: Endpoint, call: Call) -> Result<Answer, DockerError>
         Endpoint::ContainerPrune => containers::prune::prune(&call).await,
         Endpoint::NetworkPrune => networks::prune::prune(&call).await,
         Endpoint::BuildPrune => disk_use::prune_builds(&call),
+        Endpoint::BuildGrpc => build::grpc(call),
         Endpoint::VolumeList => volumes::list(&call).await,
         Endpoint::VolumeCreate => volumes::create::create(call).await,
         Endpoint::VolumeInspect => volumes::inspect(&call).await,

@@ -12,12 +12,15 @@
 //! Does not: keep state of its own. Any replica serves any request.
 
 mod answer;
+mod build;
 mod call;
 mod containers;
 mod disk_use;
 mod error;
 mod events;
-mod fields;
+// Public for the tests and the example `check_api_document`, as is `routes`.
+#[doc(hidden)]
+pub mod fields;
 mod images;
 mod lookup;
 mod networks;
@@ -26,7 +29,8 @@ mod parsers;
 mod peer;
 mod query;
 mod request_line;
-mod routes;
+#[doc(hidden)]
+pub mod routes;
 mod server;
 mod system;
 mod takeover;

@@ -57,7 +57,7 @@ mod tests {
         assert_eq!(query.text("filters"), r#"{"a":1}"#);
         assert!(query.number::<u32>("limit").is_err());
         assert_eq!(query.number::<u32>("absent"), Ok(None));
-        let refused = Query::read("GET /images/json", "manifests=1").unwrap_err();
-        assert_eq!(refused.status, 501);
+        let refused = Query::read("DELETE /containers/{id}", "link=1").unwrap_err();
+        assert_eq!(refused.status, 400);
     }
 }

@@ -1,6 +1,6 @@
 //! Every endpoint of the Docker API document: who serves it, or why nobody does.
 //!
-//! Promises: each endpoint of the document stands here (a test walks the document); what is not
+//! Promises: each endpoint of the document stands here (the example `check_api_document` checks it); what is not
 //! served is refused with a message that names it. A path that is not in here is not found.
 //! Does not: look at queries or bodies; `fields` and the endpoints do.
 
@@ -65,6 +65,7 @@ pub enum Endpoint {
     ContainerPrune,
     NetworkPrune,
     BuildPrune,
+    BuildGrpc,
     ContainerArchiveInfo,
     ContainerArchiveRead,
     ContainerArchiveWrite,
@@ -109,6 +110,7 @@ impl Endpoint {
             | Endpoint::NetworkInspect
             | Endpoint::VolumeList
             | Endpoint::VolumeInspect
+            | Endpoint::BuildGrpc
             | Endpoint::DiskUse => Access::Viewer,
             Endpoint::ImageLoad
             | Endpoint::ImageCreate
@@ -158,7 +160,7 @@ impl Endpoint {
 
 use Served::{Absent, By, Never, NotYet};
 
-const BUILD: &str = "docker build is not supported yet; build elsewhere, then docker save and docker load the image";
+pub(super) const BUILD: &str = "docker build is not supported yet; build elsewhere, then docker save and docker load the image";
 const SWARM: &str = "swarm mode is not supported: berth places containers itself, see /v1";
 const PLUGINS: &str =
     "plugins are not supported; berth has its own volumes, networks and log drivers";
@@ -275,7 +277,7 @@ pub const ROUTES: &[(&str, &str, Served)] = &[
     ("POST", "/configs/{id}/update", Never(SWARM)),
     ("GET", "/distribution/{name}/json", By(Endpoint::Distribution)),
     ("POST", "/session", NotYet(BUILD)),
-    ("POST", "/grpc", NotYet(BUILD)),
+    ("POST", "/grpc", By(Endpoint::BuildGrpc)),
 ];
 
 /// Of the placeholders, those that take several segments: names of images hold slashes.

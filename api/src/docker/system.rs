@@ -5,7 +5,7 @@ use super::call::Call;
 use super::error::DockerError;
 use super::translate::container::DRIVER;
 use super::translate::{time, volume};
-use super::version::{API_VERSION, API_VERSION_MIN};
+use super::version::{API_VERSION, API_VERSION_MIN, ENGINE_VERSION};
 use crate::clock;
 use berth_model::{HostFacts, HostState, VmState};
 use berth_scheduler::Fleet;
@@ -40,7 +40,7 @@ pub(super) async fn version(call: &Call) -> Result<Answer, DockerError> {
     };
     let engine = component(
         "Engine",
-        BUILD.to_owned(),
+        ENGINE_VERSION.to_owned(),
         &[
             ("ApiVersion", API_VERSION),
             ("MinAPIVersion", API_VERSION_MIN),
@@ -49,13 +49,13 @@ pub(super) async fn version(call: &Call) -> Result<Answer, DockerError> {
             ("Experimental", "false"),
         ],
     );
-    let mut components = vec![engine];
+    let mut components = vec![engine, component("berth", BUILD.to_owned(), &[])];
     components
         .extend(hypervisors.iter().map(|name| component("Hypervisor", (*name).to_owned(), &[])));
     let version = SystemVersion {
         platform: Some(SystemVersionPlatform { name: format!("berth {BUILD}") }),
         components: Some(components),
-        version: Some(BUILD.to_owned()),
+        version: Some(ENGINE_VERSION.to_owned()),
         api_version: Some(API_VERSION.to_owned()),
         min_api_version: Some(API_VERSION_MIN.to_owned()),
         git_commit: Some(String::new()),
@@ -138,7 +138,7 @@ pub(super) async fn info(call: &Call) -> Result<Answer, DockerError> {
         name: Some(call.docker.endpoint.clone()),
         labels: Some(Vec::new()),
         experimental_build: Some(false),
-        server_version: Some(BUILD.to_owned()),
+        server_version: Some(ENGINE_VERSION.to_owned()),
         default_runtime: Some("vm".to_owned()),
         live_restore_enabled: Some(true),
         init_binary: Some(String::new()),

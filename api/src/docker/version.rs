@@ -2,8 +2,11 @@
 
 use hyper::StatusCode;
 
-/// What this endpoint speaks; its document is in the tests.
+/// What this endpoint speaks.
 pub const API_VERSION: &str = "1.50";
+/// The release of Docker Engine that introduced [`API_VERSION`]. It is reported as the server's version,
+/// because clients compare that with Docker's release numbers.
+pub const ENGINE_VERSION: &str = "28.2.0";
 /// The oldest that it serves.
 pub const API_VERSION_MIN: &str = "1.24";
 

@@ -1,6 +1,7 @@
 //! The Docker endpoint over HTTP, on a scheduler and nodes in this process.
 
 mod addresses;
+mod build;
 mod containers;
 mod growth;
 mod images;

@@ -89,6 +89,10 @@ fn info_and_version_tell_what_there_is() {
             (&version["ApiVersion"], &version["MinAPIVersion"]),
             (&json!("1.50"), &json!("1.24"))
         );
+        // Testcontainers refuses a server below 1.6.0.
+        assert_eq!([&version["Version"], &info["ServerVersion"]], ["28.2.0"; 2]);
+        let own = &version["Components"][1];
+        assert_eq!([&own["Name"], &own["Version"]], ["berth", env!("CARGO_PKG_VERSION")]);
     });
 }
 

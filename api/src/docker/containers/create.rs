@@ -7,7 +7,7 @@ use crate::docker::error::DockerError;
 use crate::docker::fields;
 use crate::docker::networks::attaching;
 use crate::docker::translate::request::CreateRequest;
-use crate::docker::translate::{name, spec};
+use crate::docker::translate::{name, platform, spec};
 use crate::docker::volumes::mounting::Mounting;
 use crate::docker::volumes::place;
 use crate::outcome::{self, Created};
@@ -49,7 +49,7 @@ pub async fn create(mut call: Call) -> Result<Answer, DockerError> {
     }
     let view = call.view().await?;
     let image = view.image(reference)?;
-    check_platform(call.query.text("platform"), reference, image)?;
+    platform::check_stored(call.query.all("platform"), reference)?;
     let defaults = view
         .fleet
         .endpoint(view.endpoint)
@@ -164,28 +164,4 @@ async fn settle(call: &Call, view: &View, id: ContainerId, index: u64) -> Result
         }
     }
     Err(error)
-}
-
-/// `linux/amd64`, `linux/arm64/v8`, `linux`: what the image is, or it is not what was asked for.
-fn check_platform(wanted: &str, reference: &str, image: &Image) -> Result<(), DockerError> {
-    if wanted.is_empty() {
-        return Ok(());
-    }
-    let mut parts = wanted.split('/');
-    let (os, architecture) = (parts.next().unwrap_or_default(), parts.next());
-    let own_os = if image.config.os.is_empty() { "linux" } else { &image.config.os };
-    let own = image.config.architecture.as_str();
-    let fits = os.eq_ignore_ascii_case(own_os)
-        && architecture.is_none_or(|wanted| {
-            wanted.eq_ignore_ascii_case(own)
-                || matches!((wanted, own), ("x86_64", "amd64") | ("aarch64", "arm64"))
-        });
-    if fits {
-        Ok(())
-    } else {
-        Err(DockerError::not_found(format!(
-            "image with reference {reference} was found but does not provide the specified \
-             platform ({wanted}): it is {own_os}/{own}"
-        )))
-    }
 }

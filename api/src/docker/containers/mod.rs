@@ -9,7 +9,7 @@ pub mod download;
 pub mod errand;
 pub mod exec;
 mod following;
-mod hijack;
+pub mod hijack;
 pub mod logs;
 mod output;
 pub mod packed;

@@ -1,7 +1,7 @@
 //! The rows of `POST /containers/create`: `Config`, `HostConfig` and `NetworkingConfig`.
 
 use super::Default::Text;
-use super::Rule::{Honoured, Never, NotYet, Weighed, Within};
+use super::Rule::{Honoured, Ignored, Never, NotYet, Weighed, Within};
 use super::network_connect::{LINK_LOCAL, TOLD};
 use super::{Field, Verdict};
 use serde_json::Value;
@@ -39,7 +39,7 @@ pub const CONTAINER_CREATE: &[Field] = &[
     Field("Healthcheck.Retries", Honoured),
     Field("Healthcheck.StartPeriod", Honoured),
     Field("Healthcheck.StartInterval", Honoured),
-    Field("ArgsEscaped", Never(WINDOWS, &[])),
+    Field("ArgsEscaped", Ignored),
     Field("Image", Honoured),
     Field("Volumes", Honoured),
     Field("WorkingDir", Honoured),
@@ -125,8 +125,8 @@ pub const CONTAINER_CREATE: &[Field] = &[
     Field("HostConfig.Ulimits[].Name", Honoured),
     Field("HostConfig.Ulimits[].Soft", Honoured),
     Field("HostConfig.Ulimits[].Hard", Honoured),
-    Field("HostConfig.CpuCount", Never(WINDOWS, &[])),
-    Field("HostConfig.CpuPercent", Never(WINDOWS, &[])),
+    Field("HostConfig.CpuCount", Ignored),
+    Field("HostConfig.CpuPercent", Ignored),
     Field("HostConfig.IOMaximumIOps", Never(WINDOWS, &[])),
     Field("HostConfig.IOMaximumBandwidth", Never(WINDOWS, &[])),
     Field("HostConfig.Binds", Weighed(weigh_binds)),

@@ -1,16 +1,19 @@
-//! What becomes of every field and parameter that the Docker API document names: honoured, or
-//! refused by name when set to anything but its default.
+//! What becomes of every field and parameter that the Docker API document names: honoured, ignored
+//! as Docker Engine ignores it, or refused by name when set to anything but its default.
 //!
-//! Promises: nothing that the document names is accepted and ignored. A test walks the document
-//! and fails on a field without a row and on a row without a field. Fields that the document does
-//! not name are dropped, as the engine drops them; names are matched without regard to case, as
-//! the engine matches them.
+//! Promises: nothing that Docker Engine acts on is accepted and ignored. A test walks the request types
+//! of bollard-stubs and fails on a field without a row and on a row without a field; the example
+//! `check_api_document` does the same with the document, for query parameters too. Fields that the
+//! document does not name are dropped, as the engine drops them; names are matched without regard to
+//! case, as the engine matches them.
 //!
 //! Does not: say whether an honoured field's value makes sense; `translate` does.
 
 mod commit;
 mod container_create;
 mod exec;
+#[cfg(test)]
+mod field_paths;
 mod network_connect;
 mod network_create;
 mod queries;
@@ -30,10 +33,24 @@ use serde_json::Value;
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
+/// The table of each request body, by the path that it is posted to.
+pub const BODIES: &[(&str, &[Field])] = &[
+    ("/containers/create", CONTAINER_CREATE),
+    ("/commit", COMMIT),
+    ("/containers/{id}/exec", EXEC_CREATE),
+    ("/exec/{id}/start", EXEC_START),
+    ("/volumes/create", VOLUME_CREATE),
+    ("/networks/create", NETWORK_CREATE),
+    ("/networks/{id}/connect", NETWORK_CONNECT),
+    ("/networks/{id}/disconnect", NETWORK_DISCONNECT),
+];
+
 /// What becomes of a field.
 #[derive(Clone, Copy, Debug)]
 pub enum Rule {
     Honoured,
+    /// Accepted and dropped, because Docker Engine on Linux with the classic image store ignores it.
+    Ignored,
     /// Refused for good unless it has its default: what a container VM cannot be, and what to do
     /// instead.
     Never(&'static str, &'static [Default]),
@@ -288,7 +305,7 @@ fn keep(
         Rule::Never(_, defaults) | Rule::NotYet(_, defaults) if says_nothing(defaults) => Ok(false),
         Rule::Never(reason, _) => Err(Refused::never(path, reason)),
         Rule::NotYet(reason, _) => Err(Refused::not_yet(path, reason)),
-        Rule::Within => Ok(false),
+        Rule::Ignored | Rule::Within => Ok(false),
     }
 }
 

@@ -3,16 +3,7 @@
 
 use super::Default::Text;
 use super::Field;
-use super::Rule::{Honoured, Never, NotYet};
-
-const ONE_PLATFORM: &str =
-    "only linux/amd64 is kept of an image, which container VMs run; leave --platform out";
-/// As clients write the one platform that there is.
-const OURS: &[super::Default] = &[
-    Text("linux/amd64"),
-    Text(r#"{"os":"linux","architecture":"amd64"}"#),
-    Text(r#"{"architecture":"amd64","os":"linux"}"#),
-];
+use super::Rule::{Honoured, Never};
 
 /// Over either kind of connection.
 const ATTACH: &[Field] = &[
@@ -100,26 +91,11 @@ pub const QUERIES: &[(&str, &[Field])] = &[
             Field("filter", Honoured),
             Field("shared-size", Honoured),
             Field("digests", Honoured),
-            Field(
-                "manifests",
-                NotYet(
-                    "only one platform of an image is kept, and no manifests; leave it out",
-                    &[Text("0"), Text("false")],
-                ),
-            ),
+            Field("manifests", Honoured),
         ],
     ),
-    (
-        "GET /images/{name}/json",
-        &[Field(
-            "manifests",
-            NotYet(
-                "only one platform of an image is kept, and no manifests; leave it out",
-                &[Text("0"), Text("false")],
-            ),
-        )],
-    ),
-    ("GET /images/{name}/history", &[Field("platform", NotYet(ONE_PLATFORM, OURS))]),
+    ("GET /images/{name}/json", &[Field("manifests", Honoured), Field("platform", Honoured)]),
+    ("GET /images/{name}/history", &[Field("platform", Honoured)]),
     (
         "POST /images/create",
         &[
@@ -132,10 +108,7 @@ pub const QUERIES: &[(&str, &[Field])] = &[
             Field("platform", Honoured),
         ],
     ),
-    (
-        "POST /images/{name}/push",
-        &[Field("tag", Honoured), Field("platform", NotYet(ONE_PLATFORM, OURS))],
-    ),
+    ("POST /images/{name}/push", &[Field("tag", Honoured), Field("platform", Honoured)]),
     ("POST /images/{name}/tag", &[Field("repo", Honoured), Field("tag", Honoured)]),
     (
         "DELETE /images/{name}",
@@ -143,7 +116,7 @@ pub const QUERIES: &[(&str, &[Field])] = &[
             Field("force", Honoured),
             // Images have no parents here that could go with them.
             Field("noprune", Honoured),
-            Field("platforms", NotYet(ONE_PLATFORM, OURS)),
+            Field("platforms", Honoured),
         ],
     ),
     (
@@ -165,8 +138,8 @@ pub const QUERIES: &[(&str, &[Field])] = &[
         ],
     ),
     ("GET /containers/{id}/export", &[]),
-    ("GET /images/{name}/get", &[Field("platform", NotYet(ONE_PLATFORM, OURS))]),
-    ("GET /images/get", &[Field("names", Honoured), Field("platform", NotYet(ONE_PLATFORM, OURS))]),
+    ("GET /images/{name}/get", &[Field("platform", Honoured)]),
+    ("GET /images/get", &[Field("names", Honoured), Field("platform", Honoured)]),
     ("GET /distribution/{name}/json", &[]),
     ("GET /info", &[]),
     ("GET /version", &[]),
@@ -177,7 +150,6 @@ pub const QUERIES: &[(&str, &[Field])] = &[
         &[Field("since", Honoured), Field("until", Honoured), Field("filters", Honoured)],
     ),
     ("POST /containers/{id}/update", &[]),
-    ("GET /containers/{id}/export", &[]),
     ("POST /containers/prune", &[Field("filters", Honoured)]),
     ("POST /networks/prune", &[Field("filters", Honoured)]),
     ("GET /volumes", &[Field("filters", Honoured)]),
@@ -203,14 +175,6 @@ pub const QUERIES: &[(&str, &[Field])] = &[
     ("POST /networks/{id}/disconnect", &[]),
     ("GET /networks", &[Field("filters", Honoured)]),
     ("GET /networks/{id}", &[Field("verbose", Honoured), Field("scope", Honoured)]),
-    (
-        "POST /images/load",
-        &[
-            Field("quiet", Honoured),
-            Field(
-                "platform",
-                NotYet("an archive's only platform is loaded; leave --platform out", &[]),
-            ),
-        ],
-    ),
+    ("POST /images/load", &[Field("quiet", Honoured), Field("platform", Honoured)]),
+    ("POST /grpc", &[]),
 ];

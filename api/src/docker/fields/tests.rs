@@ -1,96 +1,57 @@
-//! The tables against the API document, and what they let through.
+//! The tables against the request types of bollard-stubs, and what they let through.
 
+use super::field_paths::field_paths;
 use super::*;
 use crate::docker::routes::{ROUTES, Served};
+use bollard_stubs::models;
 use expect_test::expect;
 use serde_json::json;
 use std::collections::BTreeSet;
 
-fn document() -> Value {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/fixtures/docker-api-v1.50.yaml");
-    let text = std::fs::read_to_string(path).expect("the API document is in tests/fixtures");
-    serde_yaml_ng::from_str(&text).expect("the API document is YAML")
-}
-
-/// Every path below a schema, in the terms of [`Field`].
-fn walk(document: &Value, schema: &Value, path: &str, seen: &[&str], found: &mut BTreeSet<String>) {
-    if let Some(reference) = schema["$ref"].as_str() {
-        let name = reference.rsplit('/').next().expect("a reference has a last part");
-        assert!(!seen.contains(&name), "{name} contains itself: the walk would not end");
-        let seen: Vec<&str> = seen.iter().copied().chain([name]).collect();
-        return walk(document, &document["definitions"][name], path, &seen, found);
-    }
-    for part in schema["allOf"].as_array().into_iter().flatten() {
-        walk(document, part, path, seen, found);
-    }
-    for (name, property) in schema["properties"].as_object().into_iter().flatten() {
-        let under = if path.is_empty() { name.clone() } else { format!("{path}.{name}") };
-        found.insert(under.clone());
-        walk(document, property, &under, seen, found);
-    }
-    if schema["items"].is_object() {
-        walk(document, &schema["items"], &format!("{path}[]"), seen, found);
-    }
-    // A list as a map's value (ports) has no names of its own, but PortBinding has; the rows stop
-    // at the map, since its keys are refused with it.
-    if schema["additionalProperties"]["$ref"].is_string() {
-        walk(document, &schema["additionalProperties"], &format!("{path}{{}}"), seen, found);
-    }
-}
+/// Fields of API 1.50 that bollard-stubs, which follows a later version, no longer has.
+const REMOVED_LATER: [&str; 2] = ["MacAddress", "HostConfig.KernelMemoryTCP"];
+/// Fields that only the later version has.
+const ADDED_LATER: [&str; 2] = [
+    "ClusterVolumeSpec.AccessMode.AccessibilityRequirements.Requisite[].Segments",
+    "ClusterVolumeSpec.AccessMode.AccessibilityRequirements.Preferred[].Segments",
+];
 
 #[test]
 fn every_field_of_a_body_has_a_row_and_every_row_a_field() {
-    let document = document();
-    for (path, table, least) in [
-        ("/containers/create", CONTAINER_CREATE, 150),
-        ("/commit", COMMIT, 25),
-        ("/containers/{id}/exec", EXEC_CREATE, 10),
-        ("/exec/{id}/start", EXEC_START, 2),
-        ("/volumes/create", VOLUME_CREATE, 15),
-        ("/networks/create", NETWORK_CREATE, 15),
-        ("/networks/{id}/connect", NETWORK_CONNECT, 15),
-        ("/networks/{id}/disconnect", NETWORK_DISCONNECT, 1),
-    ] {
-        check_body(&document, path, table, least);
+    for (path, table) in BODIES {
+        let mut fields = match *path {
+            "/containers/create" => field_paths::<models::ContainerCreateBody>(),
+            "/commit" => field_paths::<models::ContainerConfig>(),
+            "/containers/{id}/exec" => field_paths::<models::ExecConfig>(),
+            "/exec/{id}/start" => field_paths::<models::ExecStartConfig>(),
+            "/volumes/create" => field_paths::<models::VolumeCreateRequest>(),
+            "/networks/create" => field_paths::<models::NetworkCreateRequest>(),
+            "/networks/{id}/connect" => field_paths::<models::NetworkConnectRequest>(),
+            "/networks/{id}/disconnect" => field_paths::<models::NetworkDisconnectRequest>(),
+            other => panic!("name the request type of {other} here"),
+        };
+        // The rows stop at the map of port bindings, which is honoured as a whole.
+        fields.retain(|field| !field.starts_with("HostConfig.PortBindings{}"));
+        fields.retain(|field| !ADDED_LATER.contains(&field.as_str()));
+        let rows: BTreeSet<String> = table.iter().map(|row| row.0.to_owned()).collect();
+        assert_eq!(rows.len(), table.len(), "{path}: a row stands twice");
+        let missing: Vec<_> = fields.difference(&rows).collect();
+        let invented: Vec<_> =
+            rows.difference(&fields).filter(|row| !REMOVED_LATER.contains(&row.as_str())).collect();
+        assert!(missing.is_empty(), "{path}: fields without a row: {missing:?}");
+        assert!(invented.is_empty(), "{path}: rows without a field: {invented:?}");
     }
-}
-
-fn check_body(document: &Value, path: &str, table: &[Field], least: usize) {
-    let parameters = &document["paths"][path]["post"]["parameters"];
-    let body = parameters
-        .as_array()
-        .and_then(|all| all.iter().find(|parameter| parameter["in"] == "body"))
-        .expect("the request has a body");
-    let mut fields = BTreeSet::new();
-    walk(document, &body["schema"], "", &[], &mut fields);
-    let rows: BTreeSet<String> = table.iter().map(|row| row.0.to_owned()).collect();
-    assert_eq!(rows.len(), table.len(), "a row stands twice");
-    assert!(fields.len() > least, "the walk found too little: {}", fields.len());
-    let missing: Vec<_> = fields.difference(&rows).collect();
-    let invented: Vec<_> = rows.difference(&fields).collect();
-    assert!(missing.is_empty(), "fields without a row: {missing:?}");
-    assert!(invented.is_empty(), "rows without a field: {invented:?}");
 }
 
 #[test]
 fn every_refusal_says_what_to_do_instead() {
-    let bodies = [
-        CONTAINER_CREATE,
-        COMMIT,
-        EXEC_CREATE,
-        EXEC_START,
-        VOLUME_CREATE,
-        NETWORK_CREATE,
-        NETWORK_CONNECT,
-        NETWORK_DISCONNECT,
-    ];
-    let rows = bodies.into_iter().chain(QUERIES.iter().map(|(_, rows)| *rows)).flatten();
+    let rows = BODIES.iter().chain(QUERIES).flat_map(|(_, rows)| *rows);
     for Field(path, rule) in rows {
         match rule {
             Rule::Never(reason, _) | Rule::NotYet(reason, _) => {
                 assert!(reason.contains("; "), "{path}: {reason}");
             }
-            Rule::Honoured | Rule::Weighed(_) | Rule::Within => {}
+            Rule::Honoured | Rule::Ignored | Rule::Weighed(_) | Rule::Within => {}
         }
     }
 }
@@ -110,64 +71,13 @@ fn what_is_within_is_within_something_refused() {
 }
 
 #[test]
-fn every_parameter_of_a_served_endpoint_has_a_row_and_every_row_a_parameter() {
-    let document = document();
-    let mut wrong = Vec::new();
-    for (method, path, served) in ROUTES {
-        if !matches!(served, Served::By(_)) {
-            continue;
-        }
-        let endpoint = format!("{method} {path}");
-        let operation = &document["paths"][path][method.to_ascii_lowercase()];
-        let mut in_document: BTreeSet<&str> = operation["parameters"]
-            .as_array()
-            .into_iter()
-            .flatten()
-            .filter(|parameter| parameter["in"] == "query")
-            .filter_map(|parameter| parameter["name"].as_str())
-            .collect();
-        // Only said of the logs of services: `docker logs --details` sends it all the same.
-        if endpoint == "GET /containers/{id}/logs" {
-            in_document.insert("details");
-        }
-        // What clients of before API 1.41 call the filter `reference`.
-        if endpoint == "GET /images/json" {
-            in_document.insert("filter");
-        }
-        let Some((_, rows)) = QUERIES.iter().find(|(name, _)| *name == endpoint) else {
-            wrong.push(format!("{endpoint} has no rows"));
-            continue;
-        };
-        let rows: BTreeSet<&str> = rows.iter().map(|row| row.0).collect();
-        if rows != in_document {
-            wrong.push(format!("{endpoint}: rows {rows:?}, document {in_document:?}"));
-        }
-    }
-    for (endpoint, _) in QUERIES {
-        let known = ROUTES.iter().any(|(method, path, _)| format!("{method} {path}") == *endpoint);
-        if !known {
-            wrong.push(format!("{endpoint} has rows but is no endpoint"));
-        }
-    }
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
-}
-
-#[test]
-fn every_endpoint_of_the_document_has_a_route_and_every_route_an_endpoint() {
-    let document = document();
-    let mut in_document = BTreeSet::new();
-    for (path, operations) in document["paths"].as_object().expect("paths") {
-        for (method, operation) in operations.as_object().expect("operations") {
-            if operation.is_object() {
-                in_document.insert(format!("{} {path}", method.to_ascii_uppercase()));
-            }
-        }
-    }
-    // `/grpc` is not in the document: BuildKit's clients use it all the same.
-    in_document.insert("POST /grpc".to_owned());
-    let routes: BTreeSet<String> =
-        ROUTES.iter().map(|(method, path, _)| format!("{method} {path}")).collect();
-    assert_eq!(routes, in_document);
+fn every_served_route_has_one_list_of_parameters() {
+    let served = ROUTES.iter().filter(|(_, _, served)| matches!(served, Served::By(_)));
+    let mut served: Vec<_> = served.map(|(method, path, _)| format!("{method} {path}")).collect();
+    let mut listed: Vec<_> = QUERIES.iter().map(|(endpoint, _)| *endpoint).collect();
+    served.sort_unstable();
+    listed.sort_unstable();
+    assert_eq!(served, listed);
 }
 
 fn check(body: Value) -> String {
@@ -278,6 +188,12 @@ fn a_runtime_beside_the_host_config_counts() {
 #[test]
 fn fields_that_the_document_does_not_name_are_dropped() {
     assert_eq!(check(json!({"Frob": 1, "HostConfig": {"Frob": {"a": 2}}})), r#"{"HostConfig":{}}"#);
+}
+
+#[test]
+fn fields_that_docker_engine_ignores_on_linux_are_dropped() {
+    let body = json!({"ArgsEscaped": true, "HostConfig": {"CpuCount": 2, "CpuPercent": 50}});
+    assert_eq!(check(body), r#"{"HostConfig":{}}"#);
 }
 
 #[test]

@@ -5,7 +5,7 @@ use super::{Committer, collect, host_on, image_store, written};
 use crate::docker::answer::Answer;
 use crate::docker::call::{Call, drain, hear_out};
 use crate::docker::error::DockerError;
-use crate::docker::translate::transfer;
+use crate::docker::translate::{platform, transfer};
 use crate::streams::{NodeStream, Piece, StreamError, StreamReceiver, StreamSender};
 use berth_model::stream::StreamRequest;
 use berth_model::{DatastoreId, Deed};
@@ -33,6 +33,7 @@ pub async fn load(mut call: Call) -> Result<Answer, DockerError> {
 }
 
 async fn open(call: &Call) -> Result<(NodeStream, Committer, DatastoreId), DockerError> {
+    platform::check_incoming(call.query.all("platform"))?;
     let view = call.view().await?;
     let datastore = image_store(&view)?;
     // Nobody knows yet what is in it: any host is as good.

@@ -1,7 +1,7 @@
 //! `docker import` and `docker commit`: images that are made here, of one more layer. A node that has
 //! the layers below takes the new one in; it comes from the client, or from the guest of a container VM.
 
-use super::{Committer, collect, datastore_of, host_on, image_store, made, pull, written};
+use super::{Committer, collect, datastore_of, host_on, image_store, made, written};
 use crate::clock;
 use crate::docker::answer::{self, Answer};
 use crate::docker::call::{Call, drain, hear_out};
@@ -9,6 +9,7 @@ use crate::docker::containers::errand;
 use crate::docker::error::DockerError;
 use crate::docker::fields;
 use crate::docker::translate::making::{self, Words};
+use crate::docker::translate::platform;
 use crate::docker::translate::reference::{self, Reference};
 use crate::docker::translate::request::CreateRequest;
 use crate::docker::translate::{container, transfer};
@@ -42,7 +43,7 @@ async fn take_in(call: &mut Call) -> Result<Answer, DockerError> {
              curl URL | docker import - NAME"
         )));
     }
-    pull::check_platform(call.query.text("platform"))?;
+    platform::check_incoming(call.query.all("platform"))?;
     let references = name(call.query.text("repo"), call.query.text("tag"))?;
     let comment = match call.query.text("message") {
         "" => "Imported from -",

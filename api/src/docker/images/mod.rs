@@ -22,7 +22,7 @@ use super::answer::{self, Answer};
 use super::call::{Call, View};
 use super::error::DockerError;
 use super::translate::filter::Filters;
-use super::translate::image;
+use super::translate::{image, platform};
 use crate::access::Caller;
 use crate::clock;
 use berth_model::command::{CommandBody, NewImage};
@@ -49,10 +49,19 @@ pub async fn list(call: &Call) -> Result<Answer, DockerError> {
         .query
         .truth("shared-size")
         .then(|| image::layer_counts(view.fleet.images_of(view.endpoint)));
+    // Only from version 1.51 of the API on is it counted who uses an image. But CLI 29, which asks for
+    // manifests, marks an image as in use by that count. The classic image store lists no manifests.
+    let users = call.query.truth("manifests").then(|| {
+        let mut users: BTreeMap<ImageId, usize> = BTreeMap::new();
+        for vm in view.fleet.containers_of(view.endpoint) {
+            *users.entry(vm.spec.image).or_default() += 1;
+        }
+        users
+    });
     let lines = shown.iter().map(|found| {
         let shared = counts.as_ref().map(|counts| image::shared(found, counts));
-        // Only from version 1.51 of the API on is it counted who uses an image.
-        let mut line = image::summary(found, None, shared);
+        let containers = users.as_ref().map(|users| users.get(&found.id).copied().unwrap_or(0));
+        let mut line = image::summary(found, containers, shared);
         image::keep_named(&mut line, &filters);
         image::to_older(&mut line, call.version);
         line
@@ -61,8 +70,12 @@ pub async fn list(call: &Call) -> Result<Answer, DockerError> {
 }
 
 pub async fn inspect(call: &Call) -> Result<Answer, DockerError> {
+    if call.query.truth("manifests") && !call.query.text("platform").is_empty() {
+        return Err(DockerError::bad("manifests and platform cannot both be set; leave one out"));
+    }
     let view = call.view().await?;
     let found = view.image(&call.name)?;
+    platform::check_stored(call.query.all("platform"), &call.name)?;
     let mut shown = image::inspect(found);
     // What it was made of, as long as the endpoint has that.
     if let Some(parent) = image::parent(found)
@@ -83,7 +96,9 @@ pub async fn inspect(call: &Call) -> Result<Answer, DockerError> {
 
 pub async fn history(call: &Call) -> Result<Answer, DockerError> {
     let view = call.view().await?;
-    Ok(answer::json(StatusCode::OK, &image::history(view.image(&call.name)?)))
+    let found = view.image(&call.name)?;
+    platform::check_stored(call.query.all("platform"), &call.name)?;
+    Ok(answer::json(StatusCode::OK, &image::history(found)))
 }
 
 fn is_connected(host: &Host) -> bool {

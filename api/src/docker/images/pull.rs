@@ -5,6 +5,7 @@ use super::{Committer, collect, host_on, image_store, make, registry};
 use crate::docker::answer::Answer;
 use crate::docker::call::Call;
 use crate::docker::error::DockerError;
+use crate::docker::translate::platform;
 use crate::docker::translate::reference::{self, Reference};
 use crate::docker::translate::transfer::{self, Way};
 use crate::streams::{Piece, StreamError, StreamReceiver, StreamSender};
@@ -29,7 +30,7 @@ async fn pull(call: Call) -> Result<Answer, DockerError> {
             return Err(DockerError::bad(format!("{unused} is for imports, not for pulls")));
         }
     }
-    check_platform(call.query.text("platform"))?;
+    platform::check_incoming(call.query.all("platform"))?;
     let (name, wanted) = wanted(call.query.text("fromImage"), call.query.text("tag"))?;
     let repository = reference::repository(&name);
     registry::check_allowed(&call.docker.registries, &repository.registry)?;
@@ -67,21 +68,6 @@ async fn pull(call: Call) -> Result<Answer, DockerError> {
         newer: false,
     };
     story::tell(pull).await
-}
-
-/// Container VMs are of one kind.
-pub fn check_platform(wanted: &str) -> Result<(), DockerError> {
-    let mut parts = wanted.split('/');
-    let os = parts.next().unwrap_or_default().to_ascii_lowercase();
-    let architecture = parts.next().unwrap_or("amd64").to_ascii_lowercase();
-    let fits = ["", "linux"].contains(&os.as_str())
-        && ["amd64", "x86_64", "x86-64"].contains(&architecture.as_str());
-    if fits {
-        return Ok(());
-    }
-    Err(DockerError::bad(format!(
-        "platform {wanted} is refused: container VMs run linux/amd64; leave --platform out"
-    )))
 }
 
 /// The name as Docker shows it, and what of it; without a tag all of them.
@@ -205,14 +191,5 @@ mod tests {
         assert_eq!(check("busybox", &digest), "busybox abababababab");
         assert_eq!(check(&format!("busybox@{digest}"), ""), "busybox abababababab");
         assert!(check("Busy", "x").starts_with("invalid reference format"));
-    }
-
-    #[test]
-    fn another_platform_is_refused_by_name() {
-        for fits in ["", "linux", "linux/amd64", "linux/x86_64", "linux/amd64/v2"] {
-            assert!(check_platform(fits).is_ok(), "{fits}");
-        }
-        assert!(check_platform("linux/arm64").unwrap_err().message.contains("linux/arm64"));
-        assert!(check_platform("windows/amd64").is_err());
     }
 }

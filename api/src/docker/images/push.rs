@@ -5,6 +5,7 @@ use super::{Committer, datastore_of, host_on, registry};
 use crate::docker::answer::Answer;
 use crate::docker::call::{Call, View};
 use crate::docker::error::DockerError;
+use crate::docker::translate::platform;
 use crate::docker::translate::reference::{self, Reference};
 use crate::docker::translate::removal::name_of;
 use crate::docker::translate::transfer::{self, Way};
@@ -32,6 +33,7 @@ pub async fn push(call: Call) -> Result<Answer, DockerError> {
         .collect();
     let mut waiting = VecDeque::new();
     for (reference, image) in wanted {
+        platform::check_stored(call.query.all("platform"), reference)?;
         let tag = reference.rsplit_once(':').map_or("latest", |(_, tag)| tag).to_owned();
         waiting.push_back(order(&view, &repository, image, tag, &credentials)?);
     }

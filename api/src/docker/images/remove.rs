@@ -8,7 +8,7 @@ use crate::docker::error::DockerError;
 use crate::docker::translate::filter::Filters;
 use crate::docker::translate::reference::{self, Reference};
 use crate::docker::translate::removal::{self, Around, Conflict, Removal};
-use crate::docker::translate::{image as show, time};
+use crate::docker::translate::{image as show, platform, time};
 use berth_model::command::{CommandBody, RemovedImage};
 use berth_model::{Bytes, Deed, Image, ImageId};
 use hyper::StatusCode;
@@ -45,6 +45,7 @@ pub async fn delete(call: &Call) -> Result<Answer, DockerError> {
     }
     let view = call.view().await?;
     let image = view.image(&call.name)?;
+    platform::check_stored(call.query.all("platforms"), &call.name)?;
     let reference = match reference::parse(&call.name)? {
         Reference::Tag(reference) | Reference::Digest(reference) => Some(reference),
         Reference::Id(_) => None,

@@ -6,6 +6,7 @@ use crate::docker::answer::Answer;
 use crate::docker::call::{Call, View};
 use crate::docker::containers::download::send_archive;
 use crate::docker::error::DockerError;
+use crate::docker::translate::platform;
 use crate::docker::translate::reference::{self, Reference};
 use crate::docker::translate::removal::name_of;
 use berth_model::stream::{SavedImage, StreamRequest};
@@ -35,6 +36,7 @@ async fn save(call: &Call, names: &[String]) -> Result<Answer, DockerError> {
     let mut order = Vec::new();
     for name in names {
         for (image, tags) in named(&view, name)? {
+            platform::check_stored(call.query.all("platform"), name)?;
             if !wanted.contains_key(&image.id) {
                 order.push(image.id);
             }

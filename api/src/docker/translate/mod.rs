@@ -3,7 +3,7 @@
 //! `request` is the create body, `spec` merges it with the image's config, `container` and
 //! `listing` show container VMs as Docker does, `exec` processes beside their main one, `image` shows images;
 //! `removal`, `making` and `transfer` are what becomes of them, `search` finds others; `signal`, `time`, `name`,
-//! `reference`, `capacity` and `filter` are the small notations; `mounts`, `confinement`, `tmpfs`, `health`,
+//! `reference`, `capacity`, `platform` and `filter` are the small notations; `mounts`, `confinement`, `tmpfs`, `health`,
 //! `restart`, `log`, `nic` and `ports` are parts of a create request; `volume` and `network` are those that are to
 //! be made;
 //! `top`, `stats` and `archive` show what guests say; `frame` and `detach` are the notations of
@@ -35,6 +35,7 @@ pub mod mounts;
 pub mod name;
 pub mod network;
 pub mod nic;
+pub mod platform;
 pub mod ports;
 pub mod reference;
 pub mod removal;
