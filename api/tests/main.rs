@@ -15,5 +15,4 @@ mod engine;
 mod holding;
 mod low_space;
 mod placement;
-mod schema;
 mod volume_jobs;

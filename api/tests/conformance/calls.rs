@@ -1,29 +1,29 @@
-//! Every operation of the API document, with good and with bad input: what comes back must be what the
-//! document says, and what is not served must say so.
+//! Calls of every served operation, with good and with bad input. The tests and the example
+//! `check_api_document` both make them, and each has its own check of the answers.
 
 use berth_model::volume::{DEFAULT_STORE, StorePlace};
 use serde_json::{Value, json};
-use std::collections::BTreeMap;
 
-use crate::cell::{Cell, http, node, with_cell, with_networks};
-use crate::schema;
+use crate::cell::{Cell, http, node};
 
 /// One call: its operation in the document, where it goes, what it carries, and what must come back.
-type Call = (&'static str, &'static str, &'static str, u16);
+pub type Call = (&'static str, &'static str, &'static str, u16);
 
 const BAD_FILTER: &str = "filters=%7B%22frob%22%3A%5B%22x%22%5D%7D";
 /// What a stock client sends for a container without a network.
-const STOCK: &str = include_str!("../../tests/fixtures/create-requests/cli-run-no-network.json");
+const STOCK: &str = include_str!("../../../tests/fixtures/create-requests/cli-run-no-network.json");
 
 /// In this order: later ones find what earlier ones left. `up` runs, `down` never did; EXEC is the exec that
 /// was created last.
-const CALLS: &[Call] = &[
+pub const CALLS: &[Call] = &[
     ("GET /_ping", "/_ping", "", 200),
     ("HEAD /_ping", "/_ping", "", 200),
     ("GET /info", "/info", "", 200),
     ("GET /version", "/version", "", 200),
     ("GET /images/json", "/images/json?all=1", "", 200),
     ("GET /images/{name}/json", "/images/busybox/json", "", 200),
+    ("GET /images/json", "/images/json?manifests=1", "", 200),
+    ("GET /images/{name}/json", "/images/busybox/json?manifests=1", "", 200),
     ("GET /images/{name}/json", "/images/nope/json", "", 404),
     ("GET /images/{name}/history", "/images/busybox/history", "", 200),
     ("GET /images/{name}/history", "/images/nope/history", "", 404),
@@ -146,19 +146,20 @@ const COMES_BACK_AND_GOES: &str =
     r#"{"Image":"busybox","HostConfig":{"AutoRemove":true,"RestartPolicy":{"Name":"always"}}}"#;
 
 /// Of things that are there, and with values that make no sense or ask for what is not done.
-const WRONG_VALUES: &[Call] = &[
+pub const WRONG_VALUES: &[Call] = &[
     ("GET /images/json", "/images/json?BAD", "", 400),
-    ("GET /images/json", "/images/json?manifests=1", "", 501),
-    ("GET /images/{name}/json", "/images/busybox/json?manifests=1", "", 501),
-    ("GET /images/{name}/history", "/images/busybox/history?platform=linux/arm64", "", 501),
-    ("GET /images/{name}/get", "/images/busybox/get?platform=linux/arm64", "", 501),
+    ("GET /images/{name}/json", "/images/busybox/json?platform=linux/arm64", "", 404),
+    ("GET /images/{name}/json", "/images/busybox/json?platform=%7B", "", 400),
+    ("GET /images/{name}/json", "/images/busybox/json?manifests=1&platform=linux", "", 400),
+    ("GET /images/{name}/history", "/images/busybox/history?platform=linux/arm64", "", 404),
+    ("GET /images/{name}/get", "/images/busybox/get?platform=linux/arm64", "", 404),
     ("GET /images/get", "/images/get", "", 400),
-    ("POST /images/load", "/images/load?platform=linux/arm64", "", 501),
+    ("POST /images/load", "/images/load?platform=linux/arm64", "", 400),
     ("POST /images/create", "/images/create", "", 400),
     ("POST /images/create", "/images/create?fromImage=played&platform=windows", "", 400),
     ("POST /images/{name}/tag", "/images/busybox/tag?repo=Again", "", 400),
-    ("POST /images/{name}/push", "/images/busybox/push?platform=linux/arm64", "", 501),
-    ("DELETE /images/{name}", "/images/busybox?platforms=linux/arm64", "", 501),
+    ("POST /images/{name}/push", "/images/busybox/push?platform=linux/arm64", "", 404),
+    ("DELETE /images/{name}", "/images/busybox?platforms=linux/arm64", "", 404),
     ("GET /images/search", "/images/search?term=busybox&limit=101", "", 400),
     ("GET /images/search", "/images/search?term=busybox&limit=x", "", 400),
     ("POST /images/prune", "/images/prune?BAD", "", 400),
@@ -180,6 +181,7 @@ const WRONG_VALUES: &[Call] = &[
     ("POST /volumes/prune", "/volumes/prune?BAD", "", 400),
     ("POST /build/prune", "/build/prune?BAD", "", 400),
     ("POST /build/prune", "/build/prune?keep-storage=x", "", 400),
+    ("POST /grpc", "/grpc", "", 501),
     ("GET /system/df", "/system/df?type=frob", "", 400),
     ("GET /events", "/events?BAD", "", 400),
     ("GET /events", "/events?since=x", "", 400),
@@ -218,87 +220,6 @@ const WRONG_VALUES: &[Call] = &[
     ("POST /exec/{id}/resize", "/exec/any/resize?h=x&w=1", "", 400),
 ];
 
-fn document() -> Value {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/fixtures/docker-api-v1.50.yaml");
-    let text = std::fs::read_to_string(path).unwrap();
-    serde_yaml_ng::from_str(&text).unwrap()
-}
-
-/// What of the answer is not as the document says.
-fn wrong(document: &Value, operation: &str, answer: &http::Answer) -> Option<String> {
-    let (method, path) = operation.split_once(' ').unwrap();
-    let described = &document["paths"][path][method.to_ascii_lowercase()]["responses"];
-    let response = &described[answer.status.to_string()];
-    let schema = &response["schema"];
-    let is_json = answer.header("content-type") == Some("application/json");
-    // Texts and archives are strings there.
-    let is_told = schema.is_object() && (is_json || schema["type"] != "string");
-    if !is_told || method == "HEAD" {
-        // A status that the document leaves out is an error with its message.
-        let told = answer.status < 400 || answer.body.is_empty() || !answer.message().is_empty();
-        return (!told).then(|| "an error without a message".to_owned());
-    }
-    if !is_json {
-        return Some(format!("no JSON: {}", answer.head));
-    }
-    let text = answer.text();
-    let are_events = operation == "GET /events" && answer.status == 200;
-    let lines = if are_events { text.lines().collect() } else { vec![text.trim()] };
-    if lines.is_empty() {
-        return Some("nothing was told".to_owned());
-    }
-    let faults = lines.into_iter().flat_map(|line| {
-        let value: Value = serde_json::from_str(line).unwrap();
-        let unknown = if are_events { unknown_event(document, &value) } else { None };
-        schema::faults(document, schema, &value).into_iter().chain(unknown)
-    });
-    let faults: Vec<String> = faults.collect();
-    (!faults.is_empty()).then(|| faults.join("; "))
-}
-
-/// The engine tells of these, too.
-const LEFT_OUT: [&str; 2] = ["archive-path", "extract-to-dir"];
-
-/// The event if its kind has none of that name: a line of the document says which there are.
-fn unknown_event(document: &Value, event: &Value) -> Option<String> {
-    let told = document["paths"]["/events"]["get"]["description"].as_str().unwrap();
-    let (kind, action) = (event["Type"].as_str().unwrap(), event["Action"].as_str().unwrap());
-    let own = told.lines().find(|line| line.to_ascii_lowercase().starts_with(kind));
-    // A command or a state may follow.
-    let name = action.split(':').next().unwrap();
-    let known = own.is_some_and(|line| line.contains(&format!("`{name}`")));
-    (!known && !LEFT_OUT.contains(&name)).then(|| format!("{kind} has no event {action}"))
-}
-
-#[test]
-fn an_answer_that_should_be_json_and_is_not_is_wrong() {
-    let document = document();
-    let check = |operation, content| {
-        let head = format!("HTTP/1.1 200 OK\r\ncontent-type: {content}\r\n");
-        wrong(&document, operation, &http::Answer { status: 200, head, body: b"[]".to_vec() })
-    };
-    assert_eq!(check("GET /images/json", "application/json"), None);
-    assert!(check("GET /images/json", "text/plain").is_some());
-    assert_eq!(check("GET /_ping", "text/plain"), None);
-}
-
-#[test]
-fn an_event_that_the_document_does_not_have_is_wrong() {
-    let document = document();
-    let check = |kind: &str, action: &str| {
-        unknown_event(&document, &json!({"Type": kind, "Action": action}))
-    };
-    assert_eq!(check("container", "exec_start: sh -c x"), None);
-    assert_eq!(check("container", "archive-path"), None);
-    assert!(check("volume", "start").is_some() && check("container", "frob").is_some());
-}
-
-async fn ask(cell: &Cell, (operation, path, body, _): &(&str, &str, &str, u16)) -> http::Answer {
-    let method = operation.split_once(' ').unwrap().0;
-    let path = format!("/v1.50{}", path.replace("BAD", BAD_FILTER));
-    http::request(cell.docker, method, &path, &[], body).await
-}
-
 /// Much of what can be said of a container, for inspect to show.
 fn much() -> Value {
     json!({"HostConfig": {
@@ -327,9 +248,13 @@ fn much() -> Value {
     }})
 }
 
-/// Makes `up` and `down`, then calls one after the other: every answer must be as it is told.
-async fn check(cell: &Cell, calls: &[Call]) {
-    let document = document();
+/// Makes `up` and `down`, then calls one after the other: every answer must have its status, and an
+/// error its message. `wrong` is given the operation and the answer, and returns any other fault.
+pub async fn check(
+    cell: &Cell,
+    calls: &[Call],
+    wrong: impl Fn(&str, &http::Answer) -> Option<String>,
+) {
     cell.load_busybox().await;
     let store = StorePlace::Datastore { datastore: node::SHARED, folder: "main".to_owned() };
     cell.set_store(DEFAULT_STORE, store).await;
@@ -342,71 +267,18 @@ async fn check(cell: &Cell, calls: &[Call]) {
         let (operation, path, body, status) = *call;
         let now = cell.scheduler.watch().borrow().time().0 / 1000 + 1;
         let path = path.replace("EXEC", &exec).replace("NOW", &now.to_string());
-        let answer = ask(cell, &(operation, &*path, body, status)).await;
+        let path = format!("/v1.50{}", path.replace("BAD", BAD_FILTER));
+        let method = operation.split_once(' ').unwrap().0;
+        let answer = http::request(cell.docker, method, &path, &[], body).await;
         if answer.status != status {
             trouble.push(format!("{call:?}: {} {}", answer.status, answer.text()));
-        } else if let Some(wrong) = wrong(&document, operation, &answer) {
+        } else if status >= 400 && method != "HEAD" && answer.message().is_empty() {
+            trouble.push(format!("{call:?}: an error without a message"));
+        } else if let Some(wrong) = wrong(operation, &answer) {
             trouble.push(format!("{call:?}: {wrong}"));
         } else if operation == "POST /containers/{id}/exec" && status == 201 {
             exec = answer.json()["Id"].as_str().unwrap().to_owned();
         }
     }
     assert!(trouble.is_empty(), "{}", trouble.join("\n"));
-}
-
-#[test]
-fn every_answer_is_as_the_api_document_says() {
-    with_networks(1, |cell| async move { check(&cell, CALLS).await });
-}
-
-#[test]
-fn a_wrong_value_is_refused_with_a_message() {
-    with_networks(1, |cell| async move { check(&cell, WRONG_VALUES).await });
-}
-
-/// These take no input that could be wrong.
-const HARMLESS: [&str; 4] = ["GET /_ping", "HEAD /_ping", "GET /info", "GET /version"];
-/// These take their connection over; tests of their own do that.
-const TAKEN_OVER: [&str; 2] = ["POST /containers/{id}/attach", "GET /containers/{id}/attach/ws"];
-
-/// Whether it takes a body, or a value in its query that is more than yes or no.
-fn takes_values(described: &Value) -> bool {
-    described["parameters"].as_array().into_iter().flatten().any(|parameter| {
-        parameter["in"] == "body" || parameter["in"] == "query" && parameter["type"] != "boolean"
-    })
-}
-
-#[test]
-fn every_operation_of_the_document_is_called_above_or_refused_by_name() {
-    let document = document();
-    let mut seen: BTreeMap<&str, (bool, bool)> = BTreeMap::new();
-    for (operation, _, _, status) in CALLS.iter().chain(WRONG_VALUES) {
-        let (good, bad) = seen.entry(operation).or_default();
-        *(if *status < 400 { good } else { bad }) = true;
-    }
-    for (operation, (good, bad)) in &seen {
-        assert!(*good || TAKEN_OVER.contains(operation), "{operation} never did well");
-        assert!(*bad || HARMLESS.contains(operation), "{operation} was never asked for too much");
-        let (method, path) = operation.split_once(' ').unwrap();
-        let described = &document["paths"][path][method.to_ascii_lowercase()];
-        let tried = WRONG_VALUES.iter().any(|(tried, ..)| tried == operation);
-        assert!(tried || !takes_values(described), "{operation} never had a wrong value");
-    }
-    with_cell(1, |cell| async move {
-        for (path, methods) in document["paths"].as_object().unwrap() {
-            for method in methods.as_object().unwrap().keys() {
-                let operation = format!("{} {path}", method.to_ascii_uppercase());
-                if seen.contains_key(operation.as_str()) {
-                    continue;
-                }
-                let path = path.replace("{id}", "some").replace("{name}", "some");
-                // Nobody here is part of a swarm, as the engine says it.
-                let code = if operation == "POST /swarm/leave" { 503 } else { 501 };
-                let call = (&*operation, &*path, "{}", code);
-                let answer = ask(&cell, &call).await;
-                let is_refused = answer.status == code && !answer.message().is_empty();
-                assert!(is_refused, "{operation}: {answer:?}");
-            }
-        }
-    });
 }

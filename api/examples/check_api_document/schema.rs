@@ -129,8 +129,8 @@ impl Check<'_> {
     }
 }
 
-#[test]
-fn faults_are_found_where_they_are() {
+/// Panics unless planted faults are found.
+pub fn self_test() {
     let document = serde_json::json!({"definitions": {"Port": {
         "type": "object",
         "required": ["Type"],

@@ -1,0 +1,66 @@
+//! One answer against the document: its media type, its schema, and the names of events.
+
+use crate::cell::http;
+use crate::schema;
+use serde_json::{Value, json};
+
+/// What of the answer is not as the document says.
+pub fn fault(document: &Value, operation: &str, answer: &http::Answer) -> Option<String> {
+    let (method, path) = operation.split_once(' ').unwrap();
+    let described = &document["paths"][path][method.to_ascii_lowercase()]["responses"];
+    let response = &described[answer.status.to_string()];
+    let schema = &response["schema"];
+    let is_json = answer.header("content-type") == Some("application/json");
+    // Texts and archives are strings there.
+    let is_told = schema.is_object() && (is_json || schema["type"] != "string");
+    if !is_told || method == "HEAD" {
+        return None;
+    }
+    if !is_json {
+        return Some(format!("no JSON: {}", answer.head));
+    }
+    let text = answer.text();
+    let are_events = operation == "GET /events" && answer.status == 200;
+    let lines = if are_events { text.lines().collect() } else { vec![text.trim()] };
+    if lines.is_empty() {
+        return Some("nothing was told".to_owned());
+    }
+    let faults = lines.into_iter().flat_map(|line| {
+        let value: Value = serde_json::from_str(line).unwrap();
+        let unknown = if are_events { unknown_event(document, &value) } else { None };
+        schema::faults(document, schema, &value).into_iter().chain(unknown)
+    });
+    let faults: Vec<String> = faults.collect();
+    (!faults.is_empty()).then(|| faults.join("; "))
+}
+
+/// The engine tells of these, too.
+const LEFT_OUT: [&str; 2] = ["archive-path", "extract-to-dir"];
+
+/// The event if its kind has none of that name: a line of the document says which there are.
+fn unknown_event(document: &Value, event: &Value) -> Option<String> {
+    let told = document["paths"]["/events"]["get"]["description"].as_str().unwrap();
+    let (kind, action) = (event["Type"].as_str().unwrap(), event["Action"].as_str().unwrap());
+    let own = told.lines().find(|line| line.to_ascii_lowercase().starts_with(kind));
+    // A command or a state may follow.
+    let name = action.split(':').next().unwrap();
+    let known = own.is_some_and(|line| line.contains(&format!("`{name}`")));
+    (!known && !LEFT_OUT.contains(&name)).then(|| format!("{kind} has no event {action}"))
+}
+
+/// Panics unless a wrong media type and an unknown event are found.
+pub fn self_test(document: &Value) {
+    let check = |operation, content| {
+        let head = format!("HTTP/1.1 200 OK\r\ncontent-type: {content}\r\n");
+        fault(document, operation, &http::Answer { status: 200, head, body: b"[]".to_vec() })
+    };
+    assert_eq!(check("GET /images/json", "application/json"), None);
+    assert!(check("GET /images/json", "text/plain").is_some());
+    assert_eq!(check("GET /_ping", "text/plain"), None);
+    let check = |kind: &str, action: &str| {
+        unknown_event(document, &json!({"Type": kind, "Action": action}))
+    };
+    assert_eq!(check("container", "exec_start: sh -c x"), None);
+    assert_eq!(check("container", "archive-path"), None);
+    assert!(check("volume", "start").is_some() && check("container", "frob").is_some());
+}

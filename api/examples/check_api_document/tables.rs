@@ -1,0 +1,101 @@
+//! The tables of routes, query parameters and body fields against the document.
+
+use crate::calls::WRONG_VALUES;
+use berth_api::docker::fields::{BODIES, Field, QUERIES};
+use berth_api::docker::routes::ROUTES;
+use serde_json::Value;
+use std::collections::BTreeSet;
+
+/// Parameters that Docker Engine reads although the document omits them.
+const UNDOCUMENTED: [(&str, &str); 3] = [
+    ("GET /containers/{id}/logs", "details"),
+    // What clients of before API 1.41 call the filter `reference`.
+    ("GET /images/json", "filter"),
+    ("GET /images/{name}/json", "platform"),
+];
+
+pub fn check_routes(document: &Value) {
+    let mut in_document = BTreeSet::new();
+    for (path, operations) in document["paths"].as_object().expect("paths") {
+        for (method, operation) in operations.as_object().expect("operations") {
+            if operation.is_object() {
+                in_document.insert(format!("{} {path}", method.to_ascii_uppercase()));
+            }
+        }
+    }
+    // `/grpc` is not in the document: BuildKit's clients use it all the same.
+    in_document.insert("POST /grpc".to_owned());
+    let routes: BTreeSet<String> =
+        ROUTES.iter().map(|(method, path, _)| format!("{method} {path}")).collect();
+    assert_eq!(routes, in_document);
+}
+
+pub fn check_queries(document: &Value) {
+    for (operation, rows) in QUERIES {
+        let in_query = parameters(document, operation).filter(|it| it["in"] == "query");
+        let undocumented = UNDOCUMENTED.iter().filter(|(of, _)| of == operation);
+        let names = in_query.map(|it| it["name"].as_str().unwrap());
+        let names = names.chain(undocumented.map(|(_, name)| *name));
+        compare(operation, rows, &names.map(str::to_owned).collect());
+    }
+}
+
+pub fn check_bodies(document: &Value) {
+    for (path, rows) in BODIES {
+        let operation = format!("POST {path}");
+        let body = parameters(document, &operation).find(|it| it["in"] == "body").unwrap();
+        let mut fields = BTreeSet::new();
+        walk(document, &body["schema"], "", &[], &mut fields);
+        compare(&operation, rows, &fields);
+    }
+}
+
+/// A value is a body, or a query parameter that is more than yes or no.
+pub fn check_wrong_values_are_tried(document: &Value) {
+    for (operation, _) in QUERIES {
+        let takes_values = parameters(document, operation)
+            .any(|it| it["in"] == "body" || it["in"] == "query" && it["type"] != "boolean");
+        let tried = WRONG_VALUES.iter().any(|(tried, ..)| tried == operation);
+        assert!(tried || !takes_values, "{operation} never had a wrong value");
+    }
+}
+
+fn parameters<'a>(document: &'a Value, operation: &str) -> std::slice::Iter<'a, Value> {
+    let (method, path) = operation.split_once(' ').unwrap();
+    let parameters = &document["paths"][path][method.to_ascii_lowercase()]["parameters"];
+    parameters.as_array().map(Vec::as_slice).unwrap_or_default().iter()
+}
+
+fn compare(operation: &str, rows: &[Field], documented: &BTreeSet<String>) {
+    let rows: BTreeSet<String> = rows.iter().map(|row| row.0.to_owned()).collect();
+    let missing: Vec<_> = documented.difference(&rows).collect();
+    let invented: Vec<_> = rows.difference(documented).collect();
+    assert!(missing.is_empty(), "{operation}: without a row: {missing:?}");
+    assert!(invented.is_empty(), "{operation}: not in the document: {invented:?}");
+}
+
+/// Every path below a schema, in the terms of [`Field`].
+fn walk(document: &Value, schema: &Value, path: &str, seen: &[&str], found: &mut BTreeSet<String>) {
+    if let Some(reference) = schema["$ref"].as_str() {
+        let name = reference.rsplit('/').next().expect("a reference has a last part");
+        assert!(!seen.contains(&name), "{name} contains itself: the walk would not end");
+        let seen: Vec<&str> = seen.iter().copied().chain([name]).collect();
+        return walk(document, &document["definitions"][name], path, &seen, found);
+    }
+    for part in schema["allOf"].as_array().into_iter().flatten() {
+        walk(document, part, path, seen, found);
+    }
+    for (name, property) in schema["properties"].as_object().into_iter().flatten() {
+        let under = if path.is_empty() { name.clone() } else { format!("{path}.{name}") };
+        found.insert(under.clone());
+        walk(document, property, &under, seen, found);
+    }
+    if schema["items"].is_object() {
+        walk(document, &schema["items"], &format!("{path}[]"), seen, found);
+    }
+    // A list as a map's value (ports) has no names of its own, but PortBinding has; the rows stop
+    // at the map, since its keys are refused with it.
+    if schema["additionalProperties"]["$ref"].is_string() {
+        walk(document, &schema["additionalProperties"], &format!("{path}{{}}"), seen, found);
+    }
+}

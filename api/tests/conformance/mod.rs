@@ -1,0 +1,51 @@
+//! Every route, with good and with bad input: answers decode as the types of bollard-stubs, and a route
+//! that is not served says so. The example `check_api_document` checks the same answers against the
+//! schemas of the API document.
+
+mod calls;
+pub mod models;
+
+use crate::cell::{http, with_cell, with_networks};
+use berth_api::docker::routes::{ROUTES, Served};
+use calls::{CALLS, WRONG_VALUES, check};
+
+/// These take no input that could be wrong.
+const HARMLESS: [&str; 4] = ["GET /_ping", "HEAD /_ping", "GET /info", "GET /version"];
+/// These take their connection over; tests of their own do that.
+const TAKEN_OVER: [&str; 3] =
+    ["POST /containers/{id}/attach", "GET /containers/{id}/attach/ws", "POST /grpc"];
+
+#[test]
+fn every_answer_decodes_as_its_model() {
+    with_networks(1, |cell| async move { check(&cell, CALLS, models::fault).await });
+}
+
+#[test]
+fn a_wrong_value_is_refused_with_a_message() {
+    with_networks(1, |cell| async move { check(&cell, WRONG_VALUES, models::fault).await });
+}
+
+#[test]
+fn every_served_route_is_called_with_good_and_with_bad_input() {
+    for (method, path, _) in ROUTES.iter().filter(|route| matches!(route.2, Served::By(_))) {
+        let operation = &*format!("{method} {path}");
+        let calls = || CALLS.iter().chain(WRONG_VALUES).filter(|call| call.0 == operation);
+        let (good, bad) = (calls().any(|call| call.3 < 400), calls().any(|call| call.3 >= 400));
+        assert!(good || TAKEN_OVER.contains(&operation), "{operation} never succeeds");
+        assert!(bad || HARMLESS.contains(&operation), "{operation} never fails");
+    }
+}
+
+#[test]
+fn every_other_route_is_refused_with_a_message() {
+    with_cell(0, |cell| async move {
+        for (method, path, _) in ROUTES.iter().filter(|route| !matches!(route.2, Served::By(_))) {
+            // Nobody here is part of a swarm, as the engine says it.
+            let status = if *path == "/swarm/leave" { 503 } else { 501 };
+            let path = path.replace("{id}", "some").replace("{name}", "some");
+            let answer = http::request(cell.docker, method, &path, &[], "{}").await;
+            let is_refused = answer.status == status && !answer.message().is_empty();
+            assert!(is_refused, "{method} {path}: {answer:?}");
+        }
+    });
+}

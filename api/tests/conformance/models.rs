@@ -1,0 +1,80 @@
+//! The type of bollard-stubs that each operation's answer must decode as.
+
+use crate::cell::http::Answer;
+use bollard_stubs::models::*;
+use serde::de::DeserializeOwned;
+
+/// Why a successful answer to `operation` does not decode.
+pub fn fault(operation: &str, answer: &Answer) -> Option<String> {
+    if answer.status >= 300 {
+        return None;
+    }
+    let decode = match operation {
+        "GET /info" => decode::<SystemInfo>,
+        "GET /version" => decode::<SystemVersion>,
+        "GET /events" => decode::<EventMessage>,
+        "GET /system/df" => decode::<DiskUsage>,
+        "POST /auth" => decode::<AuthResponse>,
+        "POST /build/prune" => decode::<BuildPruneResponse>,
+        "POST /commit" | "POST /containers/{id}/exec" => decode::<IdResponse>,
+        "GET /distribution/{name}/json" => decode::<DistributionInspect>,
+        "GET /images/json" => decode::<Vec<ImageSummary>>,
+        "GET /images/search" => decode::<Vec<ImageSearchResponseItem>>,
+        "GET /images/{name}/json" => decode::<ImageInspect>,
+        "GET /images/{name}/history" => decode::<Vec<ImageHistoryResponseItem>>,
+        "DELETE /images/{name}" => decode::<Vec<ImageDeleteResponseItem>>,
+        "POST /images/prune" => decode::<ImagePruneResponse>,
+        "GET /containers/json" => decode::<Vec<ContainerSummary>>,
+        "POST /containers/create" => decode::<ContainerCreateResponse>,
+        "POST /containers/prune" => decode::<ContainerPruneResponse>,
+        "GET /containers/{id}/json" => decode::<ContainerInspectResponse>,
+        "GET /containers/{id}/top" => decode::<ContainerTopResponse>,
+        "GET /containers/{id}/changes" => decode::<Option<Vec<FilesystemChange>>>,
+        "GET /containers/{id}/stats" => decode::<ContainerStatsResponse>,
+        "POST /containers/{id}/update" => decode::<ContainerUpdateResponse>,
+        "POST /containers/{id}/wait" => decode::<ContainerWaitResponse>,
+        "GET /exec/{id}/json" => decode::<ExecInspectResponse>,
+        "GET /networks" => decode::<Vec<NetworkSummary>>,
+        "GET /networks/{id}" => decode::<NetworkInspect>,
+        "POST /networks/create" => decode::<NetworkCreateResponse>,
+        "POST /networks/prune" => decode::<NetworkPruneResponse>,
+        "GET /volumes" => decode::<VolumeListResponse>,
+        "GET /volumes/{name}" | "POST /volumes/create" => decode::<Volume>,
+        "POST /volumes/prune" => decode::<VolumePruneResponse>,
+        _ => return None,
+    };
+    decode(answer)
+}
+
+/// Later versions of the API, and so bollard-stubs, have another layout.
+#[derive(serde::Deserialize)]
+struct DiskUsage {
+    #[serde(rename = "Images")]
+    _images: Vec<ImageSummary>,
+    #[serde(rename = "Containers")]
+    _containers: Vec<ContainerSummary>,
+    #[serde(rename = "Volumes")]
+    _volumes: Vec<Volume>,
+}
+
+/// Each line of the body is one value.
+fn decode<T: DeserializeOwned>(answer: &Answer) -> Option<String> {
+    if answer.header("content-type") != Some("application/json") || answer.body.is_empty() {
+        return Some(format!("no JSON: {}", answer.head));
+    }
+    let text = answer.text();
+    let fault =
+        |line| serde_json::from_str::<T>(line).err().map(|error| format!("{error}: {line}"));
+    text.lines().find_map(fault)
+}
+
+#[test]
+fn a_wrong_media_type_or_shape_is_a_fault() {
+    let check = |content: &str, body: &str| {
+        let head = format!("HTTP/1.1 200 OK\r\ncontent-type: {content}\r\n");
+        fault("GET /images/json", &Answer { status: 200, head, body: body.into() })
+    };
+    assert_eq!(check("application/json", "[]"), None);
+    assert!(check("text/plain", "[]").is_some());
+    assert!(check("application/json", r#"[{"Id":7}]"#).is_some());
+}
