@@ -1,4 +1,5 @@
-//! `POST /grpc`, BuildKit's control API: the upgrade to HTTP/2 is accepted, and every call is refused.
+//! `POST /grpc`, BuildKit's control API: the upgrade to HTTP/2 is accepted, and every call but
+//! `Prune` is refused.
 //!
 //! Refusing the upgrade would hide the reason. buildx takes that for an engine older than BuildKit,
 //! pulls a BuildKit image and tries to run it as a privileged container.
@@ -15,7 +16,10 @@ use hyper::header::{CONTENT_TYPE, HeaderValue, UPGRADE};
 
 /// gRPC's `FAILED_PRECONDITION`. Clients retry on `UNAVAILABLE`, and take `UNIMPLEMENTED` for an older
 /// BuildKit.
-const GRPC_STATUS: &str = "9";
+const REFUSED: &str = "9";
+const OK: &str = "0";
+/// There is no build cache, so this succeeds and lists nothing, as `POST /build/prune` does.
+const PRUNE: &str = "/moby.buildkit.v1.Control/Prune";
 const STREAMS_MAX: u32 = 16;
 /// Longest header list of a call, in bytes.
 const HEADERS_MAX: u32 = 64 << 10;
@@ -29,7 +33,7 @@ pub(super) fn grpc(call: Call) -> Result<Answer, DockerError> {
         let Some(taken) = taking.done().await else { return };
         tokio::select! {
             () = cut_off(&call) => {}
-            ended = refuse_calls(taken) => {
+            ended = answer_calls(taken) => {
                 if let Err(error) = ended {
                     tracing::debug!(%error, "a BuildKit client's connection failed");
                 }
@@ -39,7 +43,7 @@ pub(super) fn grpc(call: Call) -> Result<Answer, DockerError> {
     Ok(answer::switching("h2c", None))
 }
 
-async fn refuse_calls(taken: Taken) -> Result<(), h2::Error> {
+async fn answer_calls(taken: Taken) -> Result<(), h2::Error> {
     let (reader, writer) = taken.split();
     let mut connection = h2::server::Builder::new()
         .max_concurrent_streams(STREAMS_MAX)
@@ -47,13 +51,17 @@ async fn refuse_calls(taken: Taken) -> Result<(), h2::Error> {
         .handshake::<_, Bytes>(tokio::io::join(reader, writer))
         .await?;
     while let Some(accepted) = connection.accept().await {
-        let (_request, mut responder) = accepted?;
+        let (request, mut responder) = accepted?;
         // A "trailers-only" response: the status is in the one HEADERS frame.
         let mut response = Response::new(());
         let headers = response.headers_mut();
         headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
-        headers.insert("grpc-status", HeaderValue::from_static(GRPC_STATUS));
-        headers.insert("grpc-message", HeaderValue::from_static(BUILD));
+        if request.uri().path() == PRUNE {
+            headers.insert("grpc-status", HeaderValue::from_static(OK));
+        } else {
+            headers.insert("grpc-status", HeaderValue::from_static(REFUSED));
+            headers.insert("grpc-message", HeaderValue::from_static(BUILD));
+        }
         if let Err(error) = responder.send_response(response, true) {
             tracing::debug!(%error, "a BuildKit client cancelled its call");
         }

@@ -17,21 +17,22 @@ fn the_classic_builder_can_send_its_whole_context_before_it_reads_the_refusal() 
 }
 
 #[test]
-fn every_grpc_call_of_buildx_is_refused_with_the_alternative() {
+fn every_grpc_call_of_buildx_but_prune_is_refused_with_the_alternative() {
     with_cell(0, |cell| async move {
         let headers = [("connection", "Upgrade"), ("upgrade", "h2c")];
         let open = http::Open::send(cell.docker, "POST", "/grpc", &headers, "").await;
         assert_eq!(open.status, 101);
         let (mut client, connection) = h2::client::handshake(open.stream).await.unwrap();
         tokio::spawn(connection);
-        for method in ["ListWorkers", "Solve"] {
+        for (method, status) in [("ListWorkers", "9"), ("Solve", "9"), ("Prune", "0")] {
             let uri = format!("http://docker/moby.buildkit.v1.Control/{method}");
             client = client.ready().await.unwrap();
             let request = Request::post(uri).body(()).unwrap();
             let (response, _body) = client.send_request(request, false).unwrap();
             let response = response.await.unwrap();
-            assert_eq!(response.headers()["grpc-status"], "9");
-            assert!(response.headers()["grpc-message"].to_str().unwrap().contains(ALTERNATIVE));
+            assert_eq!(response.headers()["grpc-status"], status, "{method}");
+            let message = response.headers().get("grpc-message").map(|text| text.to_str().unwrap());
+            assert_eq!(message.is_some_and(|text| text.contains(ALTERNATIVE)), status != "0");
         }
     });
 }
