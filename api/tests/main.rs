@@ -7,6 +7,7 @@
 mod access;
 mod availability;
 mod cell;
+mod clients;
 mod conformance;
 mod container_networks;
 mod cut_off;

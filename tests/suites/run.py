@@ -23,7 +23,10 @@ import tempfile
 import time
 import tomllib
 import xml.etree.ElementTree as xml
+from collections.abc import Callable, Iterator
 from pathlib import Path
+
+import clients
 
 HERE = Path(__file__).resolve().parent
 BAR = 98
@@ -374,8 +377,15 @@ def shell(command, directory, environment):
         return "no end within 180 s", process.communicate()[0]
 
 
-SUITES = {"commands": commands, "docker-py": docker_py, "bollard": bollard, "podman": podman}
-FETCH = {"commands": python, "docker-py": fetch_docker_py, "bollard": fetch_bollard, "podman": fetch_podman}
+def current_clients(arguments: argparse.Namespace, environment: dict[str, str],
+                    skip: Callable[[str], str]) -> Iterator[tuple[str, bool, str]]:
+    return clients.run(arguments, environment, shell)
+
+
+SUITES = {"commands": commands, "docker-py": docker_py, "bollard": bollard, "podman": podman,
+          "clients": current_clients}
+FETCH = {"commands": python, "docker-py": fetch_docker_py, "bollard": fetch_bollard, "podman": fetch_podman,
+         "clients": lambda cache: clients.fetch(cache) or sys.exit(clients.MISSING)}
 
 
 # Reasons and results
@@ -406,6 +416,9 @@ def main():
     parser.add_argument("--images", type=Path, default=os.environ.get("BERTH_IMAGES", "."), metavar="DIR",
                         help="where busybox.tar is: what `cargo xtask images` prints [default: BERTH_IMAGES]")
     parser.add_argument("--cache", type=Path, default=Path.home() / ".cache/berth/suites")
+    parser.add_argument("--clients", type=Path, metavar="DIR", help="docker, docker-compose and docker-buildx for the "
+                        "suite `clients` [default: pinned versions, fetched with micromamba]")
+    parser.add_argument("--record", action="store_true", help="the suite `clients` rewrites tests/fixtures/clients")
     parser.add_argument("--fetch", action="store_true", help="fetch the suites and end")
     arguments = parser.parse_args()
     names = arguments.suites or list(SUITES)
@@ -420,7 +433,9 @@ def main():
     if not arguments.host:
         parser.error("no endpoint: give --host or set DOCKER_HOST")
     hosts = cell()["hosts"]
-    if not arguments.registry and hosts:
+    if names == ["clients"]:
+        arguments.registry = None
+    elif not arguments.registry and hosts:
         arguments.registry = f"{hosts[0]['address']}:5000"
     registry = start_registry(arguments.registry, arguments.cache) if arguments.registry else None
     try:
@@ -448,7 +463,8 @@ def run_suites(names, arguments, scratch):
     for suite in names:
         # Some count what there is, and others leave things behind.
         shell("docker ps -aq | xargs -r docker rm -fv; docker network prune -f", scratch, environment)
-        load_images(arguments, environment)
+        if names != ["clients"]:
+            load_images(arguments, environment)
         if arguments.registry and suite == names[0]:
             try:
                 push_images(arguments.registry, environment)
@@ -464,7 +480,7 @@ def run_suites(names, arguments, scratch):
             note = (reason or said or "skipped by itself") if outcome != "passed" else ""
             rows.append((suite, name, outcome, " ".join(note.split())[-500:]))
         share = 100 * counts["passed"] / max(1, counts["passed"] + counts["failed"])
-        low = low or share < BAR
+        low = low or share < (100 if suite == "clients" else BAR)
         table.append(f"| {suite} | {' | '.join(map(str, counts.values()))} | {share:.1f} % |")
     results = arguments.cache / "results.tsv"
     results.write_text("".join("\t".join(row).replace("\n", " ") + "\n" for row in rows))

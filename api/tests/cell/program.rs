@@ -67,6 +67,16 @@ impl Run {
             }
             ["unclean"] => First::Unclean,
             ["well"] => First::Well,
+            // What the recorded clients run.
+            ["false"] => First::Exit(1),
+            [program @ ("uname" | "wget"), ..] => {
+                self.write(OutputStream::Stdout, format!("output of {program}\n"));
+                First::Exit(0)
+            }
+            ["sh", "-c", script] if script.contains("exec httpd") => {
+                self.write(OutputStream::Stderr, "output of httpd\n");
+                First::Well
+            }
             ["cat" | "sleep" | "terminal", ..] => First::GoOn,
             [program, ..] => {
                 First::Missing(format!("exec: \"{program}\": executable file not found in $PATH"))

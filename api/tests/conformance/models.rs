@@ -39,11 +39,20 @@ pub fn fault(operation: &str, answer: &Answer) -> Option<String> {
         "POST /networks/create" => decode::<NetworkCreateResponse>,
         "POST /networks/prune" => decode::<NetworkPruneResponse>,
         "GET /volumes" => decode::<VolumeListResponse>,
-        "GET /volumes/{name}" | "POST /volumes/create" => decode::<Volume>,
+        "GET /volumes/{name}" | "POST /volumes/create" => decode::<VolumeInspect>,
         "POST /volumes/prune" => decode::<VolumePruneResponse>,
         _ => return None,
     };
     decode(answer)
+}
+
+/// `Status` is free-form in the API, but bollard-stubs takes only empty objects as its values.
+#[derive(serde::Deserialize)]
+struct VolumeInspect {
+    #[serde(rename = "Status")]
+    _status: Option<serde_json::Map<String, serde_json::Value>>,
+    #[serde(flatten)]
+    _rest: Volume,
 }
 
 /// Later versions of the API, and so bollard-stubs, have another layout.
