@@ -18,6 +18,7 @@ pub mod nfs;
 pub mod outside;
 pub mod redis;
 pub mod registry;
+pub mod releases;
 pub mod schedulers;
 pub mod shell;
 pub mod storage;

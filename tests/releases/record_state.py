@@ -1,0 +1,171 @@
+#!/usr/bin/env python3
+"""Has a release of berth write the state that tests/tests/released_state.rs opens.
+
+usage: record_state.py BERTH ARCHIVE
+
+BERTH_ASSETS names the release's guest kernel and initramfs. Needs QEMU, docker and GNU tar.
+The archive holds no keys, certificates or configuration: `berth up` makes new ones.
+"""
+
+import http.client
+import io
+import json
+import os
+import struct
+import subprocess
+import sys
+import tarfile
+import tempfile
+from pathlib import Path
+
+PORT_BASE = 29000
+LINE = b"written by the guest\n"
+EXIT_CODE = 7
+KEPT = ["identity.json", "scheduler-1", "hosts", "datastores", "backups", "cell.backup"]
+SWITCH_KEY = "hosts/h1/switch/switch.key"
+
+
+def program() -> bytes:
+    """An x86-64 executable that appends LINE to stdout and to each argument, then exits."""
+    base, headers, code_length = 0x400000, 64 + 56, 70
+    code = b"".join(
+        [
+            b"\x48\x8d\x5c\x24\x08",  # lea rbx, [rsp + 8]: argv
+            b"\xb8\x01\x00\x00\x00",  # mov eax, 1: stdout
+            b"\x89\xc7",  # write: mov edi, eax
+            b"\xbe" + struct.pack("<I", base + headers + code_length),  # mov esi, LINE
+            b"\xba" + struct.pack("<I", len(LINE)),  # mov edx, length
+            b"\x6a\x01\x58\x0f\x05",  # push 1; pop rax; syscall: write
+            b"\x48\x83\xc3\x08",  # add rbx, 8
+            b"\x48\x8b\x3b",  # mov rdi, [rbx]
+            b"\x48\x85\xff",  # test rdi, rdi
+            b"\x74\x13",  # jz exit
+            b"\xbe\x41\x04\x00\x00",  # mov esi, O_WRONLY | O_CREAT | O_APPEND
+            b"\xba\xa4\x01\x00\x00",  # mov edx, 0o644
+            b"\xb8\x02\x00\x00\x00\x0f\x05",  # mov eax, 2; syscall: open
+            b"\xeb\xd0",  # jmp write
+            b"\xbf" + struct.pack("<I", EXIT_CODE),  # exit: mov edi, EXIT_CODE
+            b"\xb8\x3c\x00\x00\x00\x0f\x05",  # mov eax, 60; syscall: exit
+        ]
+    )
+    assert len(code) == code_length
+    size = headers + code_length + len(LINE)
+    header = b"\x7fELF\x02\x01\x01".ljust(16, b"\0")
+    header += struct.pack("<HHIQQQI", 2, 0x3E, 1, base + headers, 64, 0, 0)
+    header += struct.pack("<6H", 64, 56, 1, 0, 0, 0)
+    segment = struct.pack("<II6Q", 1, 5, 0, base, base, size, size, 0x1000)
+    return header + segment + code + LINE
+
+
+def root_file_system() -> bytes:
+    content = program()
+    entry = tarfile.TarInfo("append")
+    entry.size, entry.mode = len(content), 0o755
+    out = io.BytesIO()
+    with tarfile.open(fileobj=out, mode="w") as archive:
+        archive.addfile(entry, io.BytesIO(content))
+    return out.getvalue()
+
+
+def run(program: str, line: str, code: int = 0, stdin: bytes = b"") -> None:
+    print(Path(program).name, line, flush=True)
+    ended = subprocess.run([program, *line.split()], input=stdin, check=False)
+    if ended.returncode != code:
+        sys.exit(f"exit code {ended.returncode}, expected {code}")
+
+
+def snapshots(state: Path) -> list[Path]:
+    return sorted((state / "scheduler-1").rglob("*.snapshot"))
+
+
+def force_snapshot(state: Path) -> None:
+    """Writes 16 MiB of commands, in more entries than the log keeps behind a snapshot."""
+    api = http.client.HTTPConnection("127.0.0.1", PORT_BASE + 1)
+    media_type = {"Content-Type": "application/json"}
+
+    def set_labels(labels: dict[str, str]) -> None:
+        body = json.dumps({"labels": {"kept": "yes", **labels}})
+        api.request("PATCH", "/v1/volumes/data", body, media_type)
+        answer = api.getresponse()
+        text = answer.read()
+        assert answer.status == 200, text
+
+    for letter in "ab" * 6000:
+        if snapshots(state):
+            break
+        set_labels({f"padding-{n}": letter * 2048 for n in range(3)})
+    set_labels({})
+
+
+def write_state(berth: str, state: Path) -> None:
+    # In the snapshot.
+    entrypoint = 'ENTRYPOINT ["/append"]'
+    subprocess.run(
+        ["docker", "import", "--change", entrypoint, "-", "append:1"],
+        input=root_file_system(),
+        check=True,
+    )
+    run("docker", "volume create -o Capacity=16MB --label kept=yes data")
+    run("docker", "volume create -o Capacity=16MB history")
+    run("docker", "network create --subnet 10.77.0.0/24 front")
+    run(berth, "endpoint create in-snapshot --max-containers 11")
+    run(berth, "rule create in-snapshot --select app=web at-most host 2")
+    run(
+        "docker",
+        "run --pull never --name stopped -m 64m --network front -e COLOUR=green"
+        " -v data:/data -v history:/history append:1 /written /data/file /history/file",
+        EXIT_CODE,
+    )
+    run(berth, "volume snapshot history first-run")
+    run(berth, "volume backup data --to backups")
+    force_snapshot(state)
+
+    # In the log and in the backup of the cell.
+    run(berth, "endpoint create in-log --max-containers 22")
+    run("docker", "start --attach stopped", EXIT_CODE)
+    run(berth, f"backup {state}/cell.backup")
+
+    # In the log alone.
+    run(berth, "endpoint create after-backup --max-containers 33")
+    run("docker", "create --pull never --name created -m 64m append:1")
+
+
+def pack(state: Path, archive: Path) -> None:
+    options = "--sparse --sort=name --owner=0 --group=0 --numeric-owner --gzip"
+    command = ["tar", *options.split(), f"--exclude={SWITCH_KEY}", "-C", str(state)]
+    subprocess.run([*command, "-cf", str(archive), *KEPT], check=True)
+    with tarfile.open(archive) as packed:
+        for entry in packed:
+            file = packed.extractfile(entry) if entry.isfile() else None
+            content = file.read() if file else b""
+            for word in (str(state), os.environ["BERTH_ASSETS"], "PRIVATE KEY"):
+                assert word.encode() not in content, f"{entry.name} contains {word}"
+
+
+def main() -> None:
+    if len(sys.argv) != 3:
+        sys.exit(__doc__)
+    berth, archive = (Path(argument).resolve() for argument in sys.argv[1:])
+    with tempfile.TemporaryDirectory(prefix="berth-") as directory:
+        state = Path(directory)
+        os.environ["BERTH_API"] = f"http://127.0.0.1:{PORT_BASE + 1}"
+        os.environ["DOCKER_HOST"] = f"tcp://127.0.0.1:{PORT_BASE + 11}"
+        os.environ["DOCKER_CONFIG"] = str(state / "docker-config")
+        run(
+            str(berth),
+            f"up --detach --name record --state {state} --port-base {PORT_BASE}"
+            " --hosts 1 --replicas 1 --isolation processes --accelerator tcg --spares 0"
+            " --host-cpus 2 --host-memory-mib 2048",
+        )
+        try:
+            write_state(str(berth), state)
+            before = snapshots(state)
+        finally:
+            run(str(berth), f"down --state {state}")
+        assert len(before) == 1 and snapshots(state) == before, "expected exactly one snapshot"
+        assert (state / SWITCH_KEY).exists(), "the switch's private key has moved"
+        pack(state, archive)
+
+
+if __name__ == "__main__":
+    main()

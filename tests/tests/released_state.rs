@@ -1,0 +1,180 @@
+//! Today's binary opens the state that each release wrote: Raft log and snapshot, cell backup,
+//! image, stopped container, volumes with their snapshot and backup.
+//!
+//! `tests/releases/record_state.py` made the archives and says what is in them.
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
+
+use berth_tests::cell::{Cell, files_below};
+use berth_tests::docker::Outcome;
+use berth_tests::{command_line, from_environment, releases, wait};
+use serde_json::{Value, json};
+
+const SHAPE: &str = "--hosts 1 --replicas 1 --isolation processes --spares 0 --host-cpus 2 \
+                     --host-memory-mib 2048";
+
+/// Each run of the image appends this to its output and to the files that it is given.
+const LINE: &str = "written by the guest\n";
+const EXIT_CODE: i32 = 7;
+
+type Claim = (&'static str, fn(&Cell));
+
+/// The volumes are read before the stopped container writes to them again.
+const CLAIMS: [Claim; 5] = [
+    ("snapshot", has_the_objects_of_the_snapshot),
+    ("log", has_the_objects_of_the_log),
+    ("volumes", volumes_have_their_files_snapshot_and_backup),
+    ("image", the_image_is_saved_and_runs),
+    ("stopped container", the_stopped_container_starts_again_with_its_files),
+];
+
+#[test]
+fn a_cell_goes_on_from_the_state_of_each_release() {
+    for release in releases::all() {
+        let cell = Cell::up_prepared_with("rl-state", 29100, &words(SHAPE), |state| {
+            unpack(&release, state);
+            let is_snapshot = |file: &Path| file.extension().is_some_and(|end| end == "snapshot");
+            assert!(files_below(&state.join("scheduler-1")).iter().any(|file| is_snapshot(file)));
+        });
+        let mut failed = CLAIMS.to_vec();
+        failed.retain(|(_, claim)| catch_unwind(AssertUnwindSafe(|| claim(&cell))).is_err());
+        let failed: Vec<&str> = failed.iter().map(|(name, _)| *name).collect();
+        assert!(failed.is_empty(), "{}: {failed:?}", release.display());
+    }
+}
+
+#[test]
+fn the_cell_backup_of_each_release_is_restored() {
+    const PORT_BASE: u16 = 29200;
+    for release in releases::all() {
+        let arguments = format!("{SHAPE} --hypervisor simulated");
+        let cell = Cell::up_prepared_with("rl-backup", PORT_BASE, &words(&arguments), |state| {
+            unpack(&release, state);
+            std::fs::remove_dir_all(state.join("scheduler-1")).expect("the replica's files");
+            let raft = format!("127.0.0.1:{}", PORT_BASE + 21);
+            let mut restore = Command::new(from_environment("BERTH_BIN"));
+            restore.args(["restore", "cell.backup", "--data", "scheduler-1", "--address", &raft]);
+            succeed(restore.current_dir(state));
+        });
+        has_the_objects_of_the_snapshot(&cell);
+        assert_eq!(quota(&cell, "in-log"), 22);
+        assert_eq!(docker(&cell, "ps --all --format {{.Names}}:{{.State}}"), "stopped:exited");
+        let endpoints = berth(&cell, "get endpoints").to_string();
+        assert!(!endpoints.contains("after-backup"), "{endpoints}");
+        wait::until(Duration::from_secs(30), "the restored cell takes writes", || {
+            let outcome = cell.docker(1).run(&words("create --pull never append:1"));
+            if outcome.code == Some(0) { Ok(()) } else { Err(outcome.stderr) }
+        });
+    }
+}
+
+fn has_the_objects_of_the_snapshot(cell: &Cell) {
+    assert_eq!(quota(cell, "in-snapshot"), 11);
+    let rule = berth(cell, "get rule in-snapshot");
+    assert_eq!((&rule["rule"]["kind"], &rule["rule"]["count"]), (&json!("at-most"), &json!(2)));
+    assert_eq!(rule["select"][0]["values"], json!(["web"]));
+    assert_eq!(inspect(cell, "network", "front")["IPAM"]["Config"][0]["Subnet"], "10.77.0.0/24");
+    assert_eq!(inspect(cell, "volume", "data")["Labels"], json!({ "kept": "yes" }));
+    assert_eq!(inspect(cell, "image", "append:1")["Config"]["Entrypoint"], json!(["/append"]));
+    assert_eq!(berth(cell, "get volume history")["snapshots"][0]["name"], "first-run");
+
+    let container = inspect(cell, "container", "stopped");
+    assert_eq!(container["State"]["Status"], "exited");
+    assert_eq!(container["State"]["ExitCode"], EXIT_CODE);
+    assert_eq!(container["HostConfig"]["Memory"], 64 << 20);
+    assert_eq!(container["Args"], json!(["/written", "/data/file", "/history/file"]));
+    let environment = container["Config"]["Env"].as_array().expect("a list of variables");
+    assert!(environment.contains(&json!("COLOUR=green")), "{environment:?}");
+    assert!(container["NetworkSettings"]["Networks"]["front"].is_object(), "{container}");
+}
+
+fn has_the_objects_of_the_log(cell: &Cell) {
+    assert_eq!(quota(cell, "in-log"), 22);
+    assert_eq!(quota(cell, "after-backup"), 33);
+    assert_eq!(inspect(cell, "container", "created")["State"]["Status"], "created");
+}
+
+/// The container ran twice. The volume snapshot and the volume backup were taken in between.
+fn volumes_have_their_files_snapshot_and_backup(cell: &Cell) {
+    let backups = berth(cell, "volume backups --endpoint default --from backups");
+    let backup = backups[0]["backup"].as_str().unwrap_or_else(|| panic!("{backups}"));
+    docker(cell, "volume create -o Capacity=16MB restored");
+    berth(cell, &format!("volume restore restored --from backups {backup}"));
+    berth(cell, "volume restore history --snapshot first-run");
+
+    let busybox = Cell::image_archive("busybox");
+    cell.docker(1).ok(&["load", "-i", busybox.to_str().expect("a text path")]);
+    let found = docker(
+        cell,
+        "run --rm --pull never -m 64m -v data:/data -v history:/history -v restored:/restored \
+         busybox grep -H . /data/file /history/file /restored/file",
+    );
+    let lines = ["data", "data", "history", "restored"].map(|at| format!("/{at}/file:{LINE}"));
+    assert_eq!(found, lines.concat().trim_end());
+}
+
+/// `docker save` reads the layers, and a new container the base disk.
+fn the_image_is_saved_and_runs(cell: &Cell) {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let saved = directory.path().join("image.tar");
+    cell.docker(1).ok(&["save", "-o", saved.to_str().expect("a text path"), "append:1"]);
+    let extract = |member: &str| succeed(Command::new("tar").arg("-xOf").arg(&saved).arg(member));
+    let manifest: Value = serde_json::from_slice(&extract("manifest.json")).expect("JSON");
+    let layer = directory.path().join("layer");
+    let bytes = extract(manifest[0]["Layers"][0].as_str().expect("one layer"));
+    std::fs::write(&layer, bytes).expect("a file can be written");
+    let program = succeed(Command::new("tar").arg("-xOf").arg(&layer).arg("append"));
+    assert!(program.starts_with(b"\x7fELF") && program.ends_with(LINE.as_bytes()));
+
+    assert_ran(cell.docker(1).run(&words("run --rm --pull never -m 64m append:1")));
+}
+
+fn the_stopped_container_starts_again_with_its_files(cell: &Cell) {
+    assert_eq!(docker(cell, "logs stopped"), LINE.repeat(2).trim_end());
+    assert_ran(cell.docker(1).run(&words("start --attach stopped")));
+    assert_eq!(docker(cell, "logs stopped"), LINE.repeat(3).trim_end());
+
+    // Two of its three lines were written under the release.
+    let copy = cell.state.path().join("written");
+    cell.docker(1).ok(&["cp", "stopped:/written", copy.to_str().expect("a text path")]);
+    assert_eq!(std::fs::read_to_string(copy).expect("the copied file"), LINE.repeat(3));
+}
+
+fn assert_ran(outcome: Outcome) {
+    assert_eq!((outcome.code, outcome.stdout.as_str()), (Some(EXIT_CODE), LINE), "{outcome:?}");
+}
+
+fn quota(cell: &Cell, endpoint: &str) -> Value {
+    berth(cell, &format!("get endpoint {endpoint}"))["quota"]["container_vms"].take()
+}
+
+fn inspect(cell: &Cell, kind: &str, name: &str) -> Value {
+    let text = docker(cell, &format!("{kind} inspect {name}"));
+    serde_json::from_str::<Value>(&text).expect("docker inspect prints JSON")[0].take()
+}
+
+fn berth(cell: &Cell, line: &str) -> Value {
+    command_line::json(cell, 1, &words(line))
+}
+
+fn docker(cell: &Cell, line: &str) -> String {
+    cell.docker(1).ok(&words(line))
+}
+
+fn words(line: &str) -> Vec<&str> {
+    line.split_whitespace().collect()
+}
+
+fn unpack(release: &Path, state: &Path) {
+    succeed(Command::new("tar").arg("-xzf").arg(release.join("state.tar.gz")).arg("-C").arg(state));
+}
+
+/// Returns the standard output.
+fn succeed(command: &mut Command) -> Vec<u8> {
+    let output = command.output().unwrap_or_else(|error| panic!("{command:?}: {error}"));
+    assert!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));
+    output.stdout
+}
