@@ -28,6 +28,7 @@ mod placement_api;
 mod preload;
 mod programs;
 mod refusals;
+mod released_names;
 mod released_state;
 mod replicas;
 mod restore;

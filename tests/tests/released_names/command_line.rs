@@ -1,0 +1,102 @@
+//! Subcommands, flags, enumerated values and environment variables of `berth`.
+//!
+//! A scope is a command, such as `berth volume restore`. Its names are `--flag`, `-f`,
+//! `--flag=value`, `<ARGUMENT>=value`, `$VARIABLE` and bare subcommands.
+
+use super::berth;
+use super::list::{self, Item, Items, item};
+
+const KIND: &str = "command-line";
+
+#[test]
+fn no_subcommand_flag_or_value_is_gone() {
+    let listed = listed("berth");
+    list::record(KIND, &listed);
+    let absent = [
+        ("berth", "absent"),
+        ("berth absent", "--help"),
+        // These two commands take an argument that could be mistaken for the name.
+        ("berth rule create", "absent"),
+        ("berth create", "--absent"),
+        ("berth get", "-Z"),
+        ("berth get", "--output=absent"),
+        ("berth get", "<KIND>=absent"),
+        ("berth get", "$BERTH_ABSENT"),
+    ];
+    let is_present = |item: &Item| listed.contains(item) || is_accepted(item);
+    list::assert_kept(&list::released(KIND), &absent, is_present);
+}
+
+/// Everything that the help of `command` and of its subcommands shows.
+fn listed(command: &str) -> Items {
+    let mut items = Items::new();
+    for name in names(&help(command).unwrap_or_else(|| panic!("`{command}` has no help"))) {
+        if is_subcommand(&name) {
+            items.extend(listed(&format!("{command} {name}")));
+        }
+        items.insert(item(command, &name));
+    }
+    items
+}
+
+/// Whether the binary takes a name that its help does not show, such as a hidden alias.
+fn is_accepted((command, name): &Item) -> bool {
+    if is_subcommand(name) {
+        return help(&format!("{command} {name}")).is_some();
+    }
+    let Some(text) = help(command) else { return false };
+    if name.starts_with('$') {
+        return names(&text).contains(name);
+    }
+    let word = name.split_once(">=").map_or(name.as_str(), |(_, value)| value);
+    let arguments: Vec<&str> = command.split(' ').skip(1).chain([word, "--help"]).collect();
+    let outcome = berth(&arguments);
+    let shows_help = outcome.code == Some(0) && outcome.stdout.contains("Usage:");
+    shows_help || outcome.stderr.contains("a value is required for")
+}
+
+fn is_subcommand(name: &str) -> bool {
+    name.starts_with(char::is_alphabetic)
+}
+
+/// `berth help a b` fails unless both are subcommands; `berth a b --help` may take `b` for an
+/// argument.
+fn help(command: &str) -> Option<String> {
+    let arguments: Vec<&str> = ["help"].into_iter().chain(command.split(' ').skip(1)).collect();
+    let outcome = berth(&arguments);
+    (outcome.code == Some(0)).then_some(outcome.stdout)
+}
+
+/// The names in clap's help of one command.
+fn names(help: &str) -> Vec<String> {
+    let mut names = Vec::new();
+    let (mut in_commands, mut argument) = (false, String::new());
+    for line in help.lines().skip_while(|line| !line.starts_with("Usage:")) {
+        let text = line.trim_start();
+        let indent = line.len() - text.len();
+        let Some(first) = text.split_whitespace().next() else { continue };
+        if indent == 0 {
+            in_commands = line == "Commands:";
+        } else if in_commands {
+            names.extend((indent == 2 && first != "help").then(|| first.to_owned()));
+        } else if indent <= 6 && first.starts_with('-') {
+            for flag in text.split(' ').take_while(|word| word.starts_with('-')) {
+                argument = flag.trim_end_matches([',', '.']).to_owned();
+                names.push(argument.clone());
+            }
+        } else if indent == 2 {
+            argument = format!("<{}>", first.trim_matches(['<', '>', '[', ']', '.']));
+        } else if let Some(value) = text.strip_prefix("- ") {
+            names.push(format!("{argument}={}", value.split(':').next().unwrap_or(value)));
+        }
+        let values = annotation(text, "[possible values: ").into_iter().flat_map(|v| v.split(", "));
+        names.extend(values.map(|value| format!("{argument}={value}")));
+        let variable = annotation(text, "[env: ").and_then(|text| text.split('=').next());
+        names.extend(variable.map(|variable| format!("${variable}")));
+    }
+    names
+}
+
+fn annotation<'a>(line: &'a str, opening: &str) -> Option<&'a str> {
+    line.split_once(opening)?.1.split(']').next()
+}

@@ -1,0 +1,67 @@
+//! Configuration keys: today's binary accepts the files of each release.
+//!
+//! `config/<role>.toml` is the release's example, which has every key, without its comments.
+//! `config/<role>.hidden.toml` is optional, for keys that the example mentions only in a comment.
+
+use std::fs;
+use std::path::Path;
+
+use berth_tests::releases;
+
+use super::{berth, list};
+
+const ROLES: [&str; 4] = ["scheduler", "node", "keeper", "switch"];
+
+/// No table takes this: it is neither a field, nor the name of a label, program, uplink or peer.
+const ABSENT: &str = "absent = [{ key = [] }]";
+
+#[test]
+fn no_configuration_key_is_gone() {
+    if let Some(release) = list::recording() {
+        record(&release.join("config"));
+    }
+    for release in releases::all() {
+        for role in ROLES {
+            assert_kept(role, &release.join(format!("config/{role}.toml")));
+            let hidden = release.join(format!("config/{role}.hidden.toml"));
+            if hidden.exists() {
+                assert_kept(role, &hidden);
+            }
+        }
+    }
+}
+
+fn assert_kept(role: &str, file: &Path) {
+    let shown = file.display();
+    let text = fs::read_to_string(file).unwrap_or_else(|error| panic!("{shown}: {error}"));
+    if let Err(refusal) = check(role, &text) {
+        panic!("{shown} is refused; keep its keys, as aliases if need be:\n{refusal}");
+    }
+    // That proves something only if each table refuses the keys that it does not read.
+    let lines: Vec<&str> = text.lines().collect();
+    let headers = (1..=lines.len()).filter(|number| lines[number - 1].starts_with('['));
+    for at in [0].into_iter().chain(headers) {
+        let changed = [&lines[..at], &[ABSENT], &lines[at..]].concat().join("\n");
+        let refused = check(role, &changed).is_err_and(|refusal| refusal.contains("absent"));
+        assert!(refused, "{shown}: an unknown key after line {at} is not refused");
+    }
+}
+
+fn check(role: &str, text: &str) -> Result<(), String> {
+    let file = tempfile::NamedTempFile::new().expect("a temporary file");
+    fs::write(&file, text).expect("it can be written");
+    let path = file.path().to_str().expect("a text path");
+    let outcome = berth(&["config", "check", "--role", role, path]);
+    if outcome.code == Some(0) { Ok(()) } else { Err(outcome.stderr) }
+}
+
+fn record(directory: &Path) {
+    fs::create_dir_all(directory).expect("a directory for the files");
+    for role in ROLES {
+        let example = berth(&["config", "example", "--role", role]).expect_success(role);
+        let lines: Vec<&str> = example.lines().filter(|line| !line.starts_with('#')).collect();
+        let file = directory.join(format!("{role}.toml"));
+        assert!(!file.exists(), "{} is recorded already", file.display());
+        fs::write(file, format!("{}\n", lines.join("\n").trim())).expect("it can be written");
+    }
+}

@@ -1,0 +1,37 @@
+//! The `berth.*` labels and options that Docker clients set, as `name=value`.
+//!
+//! A scope is the docker command that takes them, with `{}` in their place. The binary does not
+//! list them, so there is only `labels.hidden.txt`, which follows the documentation.
+
+use berth_tests::docker::Docker;
+
+use super::list::{self, Item};
+use super::simulated_cell;
+
+/// An archive without files.
+const EMPTY_TAR: [u8; 1024] = [0; 1024];
+
+#[test]
+fn no_label_or_label_value_is_gone() {
+    let cell = simulated_cell("rn-labels", 29600);
+    let docker = cell.docker(1);
+    docker.run_with_input(&["import", "-", "empty"], Some(&EMPTY_TAR)).expect_success("import");
+    docker.ok(&["network", "create", "front"]);
+    let create = "create --pull never --label {} empty true";
+    let absent = [(create, "berth.absent=1"), (create, "berth.ha=absent")];
+    let released = list::hidden("labels");
+    assert!(!released.is_empty(), "no release has a labels.hidden.txt");
+    list::assert_kept(&released, &absent, |item| is_honoured(&docker, item));
+}
+
+/// Any label is accepted and stored. One that berth reads is also refused with an invalid value.
+fn is_honoured(docker: &Docker, (command, label): &Item) -> bool {
+    let run = |label: &str| {
+        let unique = format!("n{}", rand::random::<u64>());
+        let line = command.replace("{}", label).replace("{name}", &unique);
+        docker.run(&line.split(' ').collect::<Vec<_>>())
+    };
+    let (name, _) = label.split_once('=').expect("name=value");
+    let invalid = run(&format!("{name}=?:?"));
+    invalid.code != Some(0) && invalid.stderr.contains(name) && run(label).code == Some(0)
+}

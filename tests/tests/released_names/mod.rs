@@ -1,0 +1,39 @@
+//! Every name that a release offered to programs is still there. No test here starts a guest.
+//!
+//! Each directory in `tests/releases` has the lists of one release. With `BERTH_RECORD=<commit>`
+//! the tests first write that release's lists from `BERTH_BIN`; see docs/formats.md.
+//! Does not check what a name does: the other tests do.
+
+mod api;
+mod command_line;
+mod configuration;
+mod docker_routes;
+mod labels;
+mod list;
+mod metrics;
+
+use std::process::{Command, Stdio};
+
+use berth_tests::cell::Cell;
+use berth_tests::docker::{Outcome, finish};
+use berth_tests::from_environment;
+
+/// One scheduler and one simulated host.
+fn simulated_cell(name: &str, port_base: u16) -> Cell {
+    let arguments = "--hosts 1 --replicas 1 --hypervisor simulated --isolation processes";
+    Cell::up_with(name, port_base, &arguments.split(' ').collect::<Vec<_>>())
+}
+
+/// Runs `berth` without a cell.
+fn berth(arguments: &[&str]) -> Outcome {
+    let child = Command::new(from_environment("BERTH_BIN"))
+        .args(arguments)
+        // A probe that is mistaken for a command must not reach the developer's own cell.
+        .env("BERTH_API", "no-cell")
+        .stdin(Stdio::null())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()
+        .expect("BERTH_BIN names the berth binary");
+    finish(child, &format!("berth {}", arguments.join(" ")))
+}
