@@ -90,11 +90,12 @@ fn a_cell_is_upgraded_one_process_after_the_other_under_load() {
         cell if cell.feature_level == newest => Ok(()),
         cell => Err(format!("{} of {newest}", cell.feature_level)),
     });
+    // Only a build that has added a feature level locks the previous release out.
     if newest > level {
         schedulers.stop(0);
         schedulers.restart_with(&old, 0);
         let said = schedulers.await_refusal(0);
-        // The first release says so in a panic. Or it has a snapshot of the new release already.
+        // It stops at the log entry that raises the level, or at a snapshot of the new release.
         let refused = said.contains(&format!("the cell is at feature level {newest}"))
             || said.contains("run the release that wrote it or a newer one");
         assert!(refused, "{said}");

@@ -15,11 +15,8 @@ use crate::cargo;
 use crate::process::{self, succeed};
 use crate::test::parts::Tests;
 
-/// What it is built from.
-///
-/// Nothing was released so far. This commit is 0.1 as it stood when the test was written; the first
-/// release puts its own here, and so does every later one.
-const PREVIOUS: &str = "3ce7bcb1dc1275d183fa8cd41dd2f2ddd299cf1e";
+/// The commit of the newest release. docs/formats.md lists what else a release adds.
+const PREVIOUS: &str = "596a65af4069ade7167ad924f11ea775f8c858ce";
 
 /// The one test that needs it.
 const TEST: &str = "rolling_upgrade::a_cell_is_upgraded_one_process_after_the_other_under_load";
@@ -87,6 +84,13 @@ mod tests {
         let needs = |part: &&Part| matches!(part.work, Work::Tests(tests) if is_needed(tests, &[]));
         let parts: Vec<&str> = LONG.iter().filter(needs).map(|part| part.name).collect();
         assert_eq!(parts, ["replicas"]);
+    }
+
+    #[test]
+    fn the_previous_release_has_its_lists_and_state_in_the_tree() {
+        let releases = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/releases");
+        let state = releases.join(&PREVIOUS[..7]).join("state.tar.gz");
+        assert!(state.is_file(), "{} is missing; see docs/formats.md", state.display());
     }
 
     #[test]
