@@ -119,11 +119,12 @@ pub fn rates(options: &BTreeMap<String, String>) -> Result<Rates, Invalid> {
     Ok(rates)
 }
 
-/// `10M`, in powers of 1,000 as rates are.
+/// `10M`, in powers of 1,000 as rates are. Case does not matter: the docker CLI lowercases `--network`.
 fn read_rate(text: &str) -> Option<u64> {
-    let (digits, unit) = match text.strip_suffix(['k', 'M', 'G']) {
+    let text = &*text.to_ascii_lowercase();
+    let (digits, unit) = match text.strip_suffix(['k', 'm', 'g']) {
         Some(digits) if text.ends_with('k') => (digits, 1_000),
-        Some(digits) if text.ends_with('M') => (digits, 1_000_000),
+        Some(digits) if text.ends_with('m') => (digits, 1_000_000),
         Some(digits) => (digits, 1_000_000_000),
         None => (text, 1),
     };
@@ -425,14 +426,18 @@ mod tests {
     fn rates_are_read_strictly() {
         let read =
             |option: &str, value: &str| rates(&[(option.to_owned(), value.to_owned())].into());
-        for (value, bytes) in
-            [("1000", 1000), ("500k", 500_000), ("10M", 10_000_000), ("2G", 2_000_000_000)]
-        {
+        for (value, bytes) in [
+            ("1000", 1000),
+            ("500k", 500_000),
+            ("10M", 10_000_000),
+            ("10m", 10_000_000),
+            ("2G", 2_000_000_000),
+        ] {
             assert_eq!(read(RATE_OUT, value), Ok(Rates { out: bytes, into: 0 }));
             assert_eq!(read(RATE_IN, value), Ok(Rates { out: 0, into: bytes }));
         }
         for value in
-            ["", "0", "999", "0k", "k", "+1k", "-1k", "1.5M", "1 M", "1m", "1kk", "99999999999G"]
+            ["", "0", "999", "0k", "k", "+1k", "-1k", "1.5M", "1 M", "1t", "1kk", "99999999999G"]
         {
             let refused = read(RATE_OUT, value).unwrap_err().to_string();
             assert!(refused.starts_with("invalid berth.rate.out"), "{value}: {refused}");
