@@ -1,14 +1,10 @@
 //! What earlier releases wrote, read by this build: a log of commands, and a backup of the state that
-//! it leads to. Both lie in `releases/` and are never changed once that release is out; a new one
-//! adds its own.
-//!
-//! Until the first release `UPDATE=1` writes them anew, when formats change.
+//! it leads to. Both are in `releases/` and are never changed. Later releases are in `tests/releases`.
 
-use super::{read, write};
-use crate::fleet::testing::*;
+use super::read;
+use crate::fleet::testing::vm_id;
 use crate::fleet::{Fleet, format};
-use berth_model::command::CommandBody;
-use berth_model::{Epoch, FeatureLevel, Incarnation, RuleKind, Scope, Timestamp};
+use berth_model::{Epoch, Incarnation, Timestamp};
 use berth_wire::codec;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -22,42 +18,8 @@ fn file(release: &str, kind: &str) -> PathBuf {
     releases.join(format!("{release}.{kind}"))
 }
 
-/// Something of everything that a cell of 0.1 knows.
-fn story() -> Cell {
-    let mut cell = Cell::shared(3);
-    let epoch = cell.run(1, 1);
-    cell.exited(1, 1, epoch, 3);
-    cell.run(2, 2);
-    cell.start(3, 3);
-    cell.apply_with_key(1, new_container(4, spec(demand()))).unwrap();
-    cell.apply(CommandBody::StopContainer { id: vm_id(2), order: None }).unwrap();
-    cell.apply(CommandBody::RemoveContainer { id: vm_id(1), force: false }).unwrap();
-    cell.discarded(1, 1);
-    cell.apply(rule(1, "app=web", RuleKind::AtMost { scope: Scope::Host, count: 2 })).unwrap();
-    cell.reserve(1, wish("app=web"), on(1)).unwrap();
-    cell.reserve(2, wish("app=web"), on(2)).unwrap();
-    cell.apply(CommandBody::Release { ids: vec![reservation_id(1)] }).unwrap();
-    cell.apply(CommandBody::SetMaintenance { host: host_id(3), maintenance: true }).unwrap();
-    cell.apply(CommandBody::HostSilent { host: host_id(3) }).unwrap();
-    cell.apply(speaks(1, FeatureLevel::FIRST)).unwrap();
-    cell.apply(speaks(2, FeatureLevel::FIRST)).unwrap();
-    cell.apply(CommandBody::ReplicaLeft { replica: 1 }).unwrap();
-    cell
-}
-
-fn rewrite() {
-    let cell = story();
-    let backup: Vec<u8> = write(&cell.fleet).unwrap().flatten().collect();
-    fs::create_dir_all(file("0.1", "log").parent().unwrap()).unwrap();
-    fs::write(file("0.1", "log"), codec::encode(&cell.log)).unwrap();
-    fs::write(file("0.1", "backup"), backup).unwrap();
-}
-
 #[test]
 fn every_release_can_be_upgraded_to_this_one() {
-    if std::env::var_os("UPDATE").is_some() {
-        rewrite();
-    }
     for release in RELEASES {
         let bytes = fs::read(file(release, "log")).unwrap();
         let log: Log = codec::decode(&bytes, bytes.len()).unwrap();
