@@ -84,8 +84,11 @@ impl Cell {
     /// Runs `berth up` again on the same state, as after a loss of processes.
     pub fn start(&mut self) {
         let log = std::fs::File::create(self.state.path().join("up.out")).expect("a log file");
+        let is_simulated = self.arguments.iter().any(|argument| argument == "simulated");
+        let assets = (!is_simulated).then(|| from_environment("BERTH_ASSETS"));
         let child = Command::new(from_environment("BERTH_BIN"))
-            .args(["up", "--assets", &from_environment("BERTH_ASSETS")])
+            .arg("up")
+            .args(assets.map(|assets| format!("--assets={assets}")))
             .args(["--name", &self.name, "--port-base", &self.port_base.to_string()])
             .args(&self.arguments)
             .arg("--state")

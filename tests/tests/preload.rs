@@ -9,7 +9,7 @@ const SMALL: [&str; 6] = ["--hosts", "1", "--replicas", "1", "--hypervisor", "si
 fn images_are_preloaded_into_a_new_cell_only() {
     let archives = ["busybox", "hello-world"].map(Cell::image_archive);
     let preload = ["--preload", text(&archives[0]), "--preload", text(&archives[1])];
-    let mut cell = Cell::up_with("pre", 29100, &[&SMALL[..], &preload].concat());
+    let mut cell = Cell::up_with("pre", 29700, &[&SMALL[..], &preload].concat());
     let docker = cell.docker(1);
     let id = |image| docker.ok(&["image", "inspect", "-f", "{{.Id}}", image]);
     assert_ne!(id("busybox"), id("hello-world"));
@@ -25,7 +25,7 @@ fn an_archive_that_cannot_be_preloaded_is_named() {
     let directory = tempfile::tempdir().expect("a directory");
     let (archive, state) = (directory.path().join("image.tar"), directory.path().join("state"));
     let up =
-        ["up", "--name", "prb", "--port-base", "29200", "--isolation", "processes", "--detach"];
+        ["up", "--name", "prb", "--port-base", "29800", "--isolation", "processes", "--detach"];
     let files = ["--state", text(&state), "--preload", text(&archive)];
     let up = [&up[..], &SMALL, &files].concat();
     refused(&berth(&up), "image.tar: no such file");

@@ -10,8 +10,8 @@ use crate::arguments::{Length, TestOptions};
 use crate::cargo::Workspace;
 use crate::process::{self, capture, succeed};
 
-/// Modules of `tests/tests` that start neither guests nor cells of several hosts.
-const LIGHT_MODULES: [&str; 1] = ["tidy"];
+/// Modules of `tests/tests` that start no guests and need no fixtures.
+const LIGHT_MODULES: [&str; 2] = ["tidy", "released_names"];
 /// Test programs of the node that need the guest's kernel.
 const NODE_GUESTS: [&str; 2] = ["real_guest", "power_cut"];
 /// Each cell has a dozen processes and its guests.
