@@ -16,6 +16,8 @@ const LIGHT_MODULES: [&str; 2] = ["tidy", "released_names"];
 const NODE_GUESTS: [&str; 2] = ["real_guest", "power_cut"];
 /// Each cell has a dozen processes and its guests.
 const CELLS_MAX: usize = 4;
+/// These tests spend two thirds of their time waiting for elections, leases and timeouts.
+const UNIT_TESTS_PER_CPU: usize = 3;
 /// A fuzz test runs for a fixed time, whatever else runs.
 const FUZZ_TESTS_PER_CPU: usize = 4;
 
@@ -58,10 +60,9 @@ fn nextest_arguments(tests: Tests, options: &TestOptions) -> Vec<String> {
     let parsers =
         format!("((binary(parsers) | test(/(^|::)parsers::/) | package(berth-fuzz)) - {guests})");
     let cpus = std::thread::available_parallelism().map_or(1, usize::from);
-    // More than there are CPUs, because tests also wait: for leases, elections and timeouts.
     let cells = CELLS_MAX.min(cpus + 1);
     let (filter, threads) = match tests {
-        Tests::Units => (format!("not ({parsers} | {guests})"), cpus + 1),
+        Tests::Units => (format!("not ({parsers} | {guests})"), cpus * UNIT_TESTS_PER_CPU),
         Tests::Parsers => (parsers, cpus * FUZZ_TESTS_PER_CPU),
         Tests::Guests => (guests, cells),
         Tests::Cells(names) => (modules(names), cells),
@@ -88,7 +89,7 @@ fn cargo_test_arguments(
         // `cargo test` cannot leave the fuzz tests out by program, so they run here.
         Tests::Units => vec![
             "--workspace --lib --bins --".to_owned(),
-            format!("{crates} --test=http --test=parsers --test=whole --"),
+            format!("{crates} --test=golden --test=http --test=parsers --test=whole --"),
         ],
         Tests::Guests | Tests::OtherCells => vec![format!("{crates} {node} -- --test-threads=2")],
         Tests::Named => vec![format!("{crates} --tests --")],
