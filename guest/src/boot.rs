@@ -3,15 +3,12 @@
 use crate::devices::{Port, Uevents};
 use crate::power::say;
 use crate::trouble::{Trouble, While as _};
-use crate::{calls, devices};
+use crate::{calls, devices, modules};
 use berth_model::guest::AGENT_PORT;
 use rustix::mount::{MountFlags, mount};
 use rustix::process::{Resource, Rlimit, setrlimit};
 use std::ffi::CStr;
-use std::fs::{self, File};
-
-/// Names of module files in /modules, one a line, each after those it needs.
-const MODULE_ORDER: &str = "/modules/order";
+use std::fs;
 
 /// Each of a thousand processes beside the main one takes four, and the kernel gives its first process
 /// 1,024.
@@ -29,7 +26,7 @@ pub fn boot() -> Result<Machine, Trouble> {
     mount_kernel_file_systems()?;
     let signals = calls::child_signals().during(|| "open a signal descriptor")?;
     let mut uevents = Uevents::open()?;
-    load_modules()?;
+    modules::load(modules::BOOT)?;
     report_smaller_blocks();
     // Out of memory inside the container must never end the agent, and with it the VM.
     fs::write("/proc/self/oom_score_adj", "-1000")
@@ -68,20 +65,4 @@ fn report_smaller_blocks() {
     {
         say(&format!("memory that is freed may not go back to the host: {ORDER}: {error}"));
     }
-}
-
-/// Loads the modules and frees the memory of their files.
-fn load_modules() -> Result<(), Trouble> {
-    let order = fs::read_to_string(MODULE_ORDER).during(|| format!("read {MODULE_ORDER}"))?;
-    for name in order.lines().map(str::trim).filter(|line| !line.is_empty()) {
-        let path = format!("/modules/{name}");
-        let file = File::open(&path).during(|| format!("open {path}"))?;
-        match rustix::system::finit_module(&file, c"", 0) {
-            Ok(()) => {}
-            Err(rustix::io::Errno::EXIST) => say(&format!("module {name} is built in")),
-            Err(error) => return Err(error).during(|| format!("load module {name}")),
-        }
-        fs::remove_file(&path).during(|| format!("remove {path}"))?;
-    }
-    Ok(())
 }

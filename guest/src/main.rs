@@ -24,6 +24,7 @@ mod errand;
 mod health;
 mod host_files;
 mod lease;
+mod modules;
 mod network;
 mod output;
 mod power;

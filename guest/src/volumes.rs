@@ -6,6 +6,7 @@
 
 use crate::calls;
 use crate::devices::{self, Uevents};
+use crate::modules;
 use crate::power::say;
 use crate::trouble::{Trouble, While as _};
 use berth_model::guest::GuestSpec;
@@ -80,7 +81,7 @@ impl Volumes {
                 VolumePlace::Disk { .. } => {
                     self.disks.push(Disk::mount(volume, writes, uevents)?);
                 }
-                VolumePlace::Nfs { .. } => {}
+                VolumePlace::Nfs { .. } => modules::load(modules::NFS)?,
             }
         }
         Ok(())

@@ -21,7 +21,7 @@ use crate::packages::Apt;
 use crate::steps::Steps;
 
 /// Raised when the layout of the initramfs changes.
-const LAYOUT: u32 = 1;
+const LAYOUT: u32 = 2;
 
 /// Fetches the kernel, builds the agent, and returns the directory.
 pub fn prepare(
@@ -41,14 +41,21 @@ pub fn prepare(
     let agent =
         steps.step("guest agent", "fix the crate berth-guest", || workspace.build_guest())?;
     steps.step("initramfs", "see which module or file is named below", || {
-        let modules = workspace.root.join("guest/modules.txt");
-        let modules = fs::read_to_string(&modules)
-            .with_context(|| format!("cannot read {}", modules.display()))?;
-        assemble(cache, &kernel, &agent, &parse_wanted(&modules))
+        let list = |name: &str| {
+            let text = read(&workspace.root.join("guest").join(name))?;
+            anyhow::Ok(parse_wanted(&String::from_utf8_lossy(&text)))
+        };
+        assemble(cache, &kernel, &agent, &list("modules.txt")?, &list("modules-nfs.txt")?)
     })
 }
 
-fn assemble(cache: &Cache, kernel: &Kernel, agent: &Path, wanted: &[String]) -> Result<PathBuf> {
+fn assemble(
+    cache: &Cache,
+    kernel: &Kernel,
+    agent: &Path,
+    boot: &[String],
+    nfs: &[String],
+) -> Result<PathBuf> {
     let image = read(&kernel.image)?;
     let agent_bytes = read(agent)?;
     if !elf::is_static_program(&agent_bytes) {
@@ -60,13 +67,15 @@ fn assemble(cache: &Cache, kernel: &Kernel, agent: &Path, wanted: &[String]) -> 
         "agent_sha256": hex::encode(Sha256::digest(&agent_bytes)),
     });
     let about = format!("{about:#}\n");
-    let key = Sha256::digest(format!("{LAYOUT}\n{about}{}", wanted.join("\n")));
+    let key = Sha256::digest(format!("{LAYOUT}\n{about}{boot:?}{nfs:?}"));
     let entry = Path::new("assets").join(hex::encode(&key[..8]));
     if cache.path(&entry).is_dir() {
         return Ok(cache.path(&entry));
     }
-    let modules = ModuleTree::read(&kernel.modules)?.load_order(wanted)?;
-    let initramfs = initramfs::build(&agent_bytes, &modules)?;
+    let tree = ModuleTree::read(&kernel.modules)?;
+    let (boot, mut nfs) = (tree.load_order(boot)?, tree.load_order(nfs)?);
+    nfs.retain(|module| boot.iter().all(|loaded| loaded.name != module.name));
+    let initramfs = initramfs::build(&agent_bytes, &boot, &nfs)?;
     cache.publish(&entry, |folder| {
         let files = [
             ("vmlinuz", image.as_slice()),

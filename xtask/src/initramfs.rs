@@ -1,7 +1,7 @@
 //! The initramfs: the guest agent as `/init`, and the kernel modules that it loads first.
 //!
 //! `/modules/NAME.ko` are the files, `/modules/order` names them one a line in the order in which
-//! they can be loaded. The same input gives the same bytes. It is not compressed: the guest would
+//! they can be loaded at boot, and `/modules/nfs` those of the NFS client. The same input gives the same bytes. It is not compressed: the guest would
 //! spend more time on unpacking it than the host saves on reading it.
 
 use std::io::Write;
@@ -14,19 +14,21 @@ use crate::kernel_modules::Module;
 /// Mount points that exist before the agent runs.
 const DIRECTORIES: [&str; 6] = ["dev", "proc", "sys", "run", "tmp", "modules"];
 
-pub fn build(agent: &[u8], modules: &[Module]) -> Result<Vec<u8>> {
+pub fn build(agent: &[u8], boot: &[Module], nfs: &[Module]) -> Result<Vec<u8>> {
     let mut archive = Archive { bytes: Vec::new(), entries: 0 };
     for directory in DIRECTORIES {
         archive.add(directory, ModeFileType::Directory, 0o755, &[])?;
     }
     archive.add("init", ModeFileType::Regular, 0o755, agent)?;
-    let mut order = String::new();
-    for module in modules {
-        let file = format!("{}.ko", module.name);
-        archive.add(&format!("modules/{file}"), ModeFileType::Regular, 0o644, &module.bytes)?;
-        order += &format!("{file}\n");
+    for (list, modules) in [("modules/nfs", nfs), ("modules/order", boot)] {
+        let mut order = String::new();
+        for module in modules {
+            let file = format!("{}.ko", module.name);
+            archive.add(&format!("modules/{file}"), ModeFileType::Regular, 0o644, &module.bytes)?;
+            order += &format!("{file}\n");
+        }
+        archive.add(list, ModeFileType::Regular, 0o644, order.as_bytes())?;
     }
-    archive.add("modules/order", ModeFileType::Regular, 0o644, order.as_bytes())?;
     Ok(trailer(archive.bytes)?)
 }
 
@@ -56,8 +58,9 @@ mod tests {
     fn check(modules: &[&str]) -> Vec<(String, u32, String)> {
         let module = |name: &&str| Module { name: (*name).to_owned(), bytes: b"code".to_vec() };
         let modules: Vec<Module> = modules.iter().map(module).collect();
-        let archive = build(b"agent", &modules).unwrap();
-        assert_eq!(archive, build(b"agent", &modules).unwrap());
+        let nfs = [module(&"nfsv4")];
+        let archive = build(b"agent", &modules, &nfs).unwrap();
+        assert_eq!(archive, build(b"agent", &modules, &nfs).unwrap());
         let mut rest = archive.as_slice();
         let mut entries = Vec::new();
         loop {
@@ -80,6 +83,7 @@ mod tests {
         assert_eq!(find("init"), &("init".into(), 0o100755, "agent".into()));
         assert_eq!(find("modules/virtio_blk.ko").1, 0o100644);
         assert_eq!(find("modules/order").2, "virtio_ring.ko\nvirtio_blk.ko\n");
+        assert_eq!((&*find("modules/nfs").2, &*find("modules/nfsv4.ko").2), ("nfsv4.ko\n", "code"));
         assert_eq!(find("dev").1, 0o040755);
     }
 

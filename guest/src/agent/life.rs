@@ -4,6 +4,7 @@ use super::health::Checks;
 use super::{Agent, Ended, Phase, tolerate};
 use crate::container::{News, Process};
 use crate::host_files::HostFiles;
+use crate::modules;
 use crate::output::Output;
 use crate::power::say;
 use crate::root::Root;
@@ -56,6 +57,10 @@ impl Agent {
     /// Everything between the mounted root and the running child.
     fn surround(&mut self, spec: &GuestSpec, volumes: &mut Volumes) -> Result<Process, Trouble> {
         volumes.mount(spec, &mut self.uevents)?;
+        // After a rehearsal the VM runs another container, which may need them.
+        if !self.rehearsing {
+            modules::discard(modules::NFS)?;
+        }
         let told = self.nics.take();
         let are_told = told.is_some();
         let nics = told.map(|nics| *nics).or_else(|| spec.network.as_ref().map(network::only));
