@@ -108,7 +108,7 @@ fn decompress(payload: &[u8]) -> Option<Vec<u8>> {
     while !blocks.is_empty() {
         let length = u32_at(blocks, 0)?;
         let packed = blocks.get(4..length.checked_add(4)?)?;
-        let count = lz4_flex::block::decompress_into(packed, &mut block).ok()?;
+        let count = berth_lz4::decompress_into(packed, &mut block).ok()?;
         if kernel.len() + count > UNPACKED_MAX {
             return None;
         }
@@ -141,7 +141,7 @@ mod tests {
     fn image(kernel: &[u8]) -> Vec<u8> {
         let mut payload = LZ4_LEGACY.to_vec();
         for block in kernel.chunks(LZ4_BLOCK) {
-            let packed = lz4_flex::block::compress(block);
+            let packed = berth_lz4::compress(block);
             payload.extend_from_slice(&u32::try_from(packed.len()).unwrap().to_le_bytes());
             payload.extend_from_slice(&packed);
         }

@@ -55,7 +55,7 @@ impl DataArea {
         let mut left = size;
         let most = usize::try_from(size).unwrap_or(BLOCK).min(BLOCK);
         let mut block = vec![0; most];
-        let bound = lz4_flex::block::get_maximum_output_size(most);
+        let bound = berth_lz4::get_maximum_output_size(most);
         let mut packed: Vec<u8> = Vec::new();
         // Beginning and end of what is set aside for a file that does not fit in one piece.
         let mut aside: Option<(u64, u64)> = None;
@@ -70,7 +70,7 @@ impl DataArea {
             }
             let before = packed.len();
             packed.resize(before + bound, 0);
-            match lz4_flex::block::compress_into(block, &mut packed[before..]) {
+            match berth_lz4::compress_into(block, &mut packed[before..]) {
                 Ok(count) if count < block.len() => {
                     packed.truncate(before + count);
                     extent.blocks.push(count as u32);

@@ -54,7 +54,7 @@ impl Table {
 
     fn close_block(&mut self) {
         self.starts.push(self.packed.len() as u64);
-        let packed = lz4_flex::block::compress(&self.open);
+        let packed = berth_lz4::compress(&self.open);
         let (length, bytes) = if packed.len() < self.open.len() {
             (packed.len() as u16, &packed)
         } else {

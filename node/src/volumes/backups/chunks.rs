@@ -39,17 +39,17 @@ impl TryFrom<String> for Digest {
 }
 
 pub fn pack(content: &[u8]) -> Vec<u8> {
-    lz4_flex::block::compress_prepend_size(content)
+    berth_lz4::compress_prepend_size(content)
 }
 
 /// `None` if that is not what `digest` names.
 pub fn unpack(packed: &[u8], digest: Digest) -> Option<Vec<u8>> {
-    let (size, packed) = lz4_flex::block::uncompressed_size(packed).ok()?;
+    let (size, packed) = berth_lz4::uncompressed_size(packed).ok()?;
     // Whoever can write to the store shall not take the node's memory.
     if size as u64 > PIECE {
         return None;
     }
-    let content = lz4_flex::block::decompress(packed, size).ok()?;
+    let content = berth_lz4::decompress(packed, size).ok()?;
     (Digest::of(&content) == digest).then_some(content)
 }
 
