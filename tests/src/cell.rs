@@ -9,6 +9,8 @@ use std::time::Duration;
 use serde_json::Value;
 
 use crate::docker::Docker;
+use crate::exposition::Targets;
+use crate::templates::Templates;
 use crate::{abandoned, claims, from_environment, is_long, wait};
 
 /// Of each log, for a test that failed.
@@ -29,6 +31,7 @@ pub struct Cell {
     name: String,
     port_base: u16,
     arguments: Vec<String>,
+    templates: Option<Templates>,
     up: Option<Child>,
     /// Tells other tests that this one lives.
     _mark: std::fs::File,
@@ -69,23 +72,44 @@ impl Cell {
         mut arguments: Vec<String>,
         prepare: impl FnOnce(&Path),
     ) -> Cell {
+        let mut templates = None;
         if !is_long() && !arguments.iter().any(|argument| argument == "--spares") {
             arguments.extend(FEW_SPARES.map(str::to_owned));
+            templates = Templates::shared(&arguments).filter(|_| !is_simulated(&arguments));
         }
         abandoned::take_down(&std::env::temp_dir());
         let state = tempfile::Builder::new().prefix("berth-").tempdir().expect("a state directory");
         prepare(state.path());
         let (name, mark) = (name.to_owned(), abandoned::mark(state.path()));
-        let mut cell = Cell { state, name, port_base, arguments, up: None, _mark: mark };
+        let given = templates.as_ref().map_or(0, |templates| templates.give_to(state.path()));
+        let mut cell = Cell { state, name, port_base, arguments, templates, up: None, _mark: mark };
         cell.start();
+        cell.await_spares(given);
         cell
+    }
+
+    /// Waits until each node has made so many spare VMs. A node starts containers from a template only after it
+    /// has made one of it.
+    fn await_spares(&self, count: usize) {
+        if count == 0 {
+            return;
+        }
+        const MADE: &str = "berth_node_made_ahead_seconds_count{what=\"spare\"}";
+        let targets = Targets::of(self);
+        for node in &targets.nodes {
+            wait::until(Duration::from_secs(180), "a node has tried its templates", || {
+                let metrics = targets.fetch(node)?;
+                let made = metrics.lines().find_map(|line| line.strip_prefix(MADE));
+                let made = made.and_then(|made| made.trim().parse::<usize>().ok());
+                if made >= Some(count) { Ok(()) } else { Err(format!("{node}: {made:?} spares")) }
+            });
+        }
     }
 
     /// Runs `berth up` again on the same state, as after a loss of processes.
     pub fn start(&mut self) {
         let log = std::fs::File::create(self.state.path().join("up.out")).expect("a log file");
-        let is_simulated = self.arguments.iter().any(|argument| argument == "simulated");
-        let assets = (!is_simulated).then(|| from_environment("BERTH_ASSETS"));
+        let assets = (!is_simulated(&self.arguments)).then(|| from_environment("BERTH_ASSETS"));
         let child = Command::new(from_environment("BERTH_BIN"))
             .arg("up")
             .args(assets.map(|assets| format!("--assets={assets}")))
@@ -285,6 +309,9 @@ impl Drop for Cell {
         if std::thread::panicking() || claims::any_failed() {
             self.print_complaints();
         }
+        if let Some(templates) = &self.templates {
+            templates.take_from(self.state.path());
+        }
         // Not from_environment: a destructor must not panic.
         let berth = std::env::var("BERTH_BIN").unwrap_or_default();
         let down = Command::new(berth)
@@ -323,6 +350,10 @@ pub fn fetch(url: &str) -> Result<String, String> {
     } else {
         Err(String::from_utf8_lossy(&output.stderr).into_owned())
     }
+}
+
+fn is_simulated(arguments: &[String]) -> bool {
+    arguments.iter().any(|argument| argument == "simulated")
 }
 
 fn kill(pid: u32) {

@@ -22,6 +22,7 @@ pub mod releases;
 pub mod schedulers;
 pub mod shell;
 pub mod storage;
+mod templates;
 pub mod tmpfs;
 pub mod wait;
 

@@ -2,7 +2,8 @@
 //!
 //! Cheap checks come first. [`fixtures`] prepares what guests need, [`parts`] says which tests there are,
 //! and [`runs`] turns a part into command lines. Tests also get `BERTH_BIN`, the binary; `BERTH_FUZZ`, the
-//! seconds for each parser; with `--long`, `BERTH_LONG=1` and `BERTH_PREVIOUS`, the previous release.
+//! seconds for each parser; `BERTH_TEMPLATES`, where cells share VM templates; with
+//! `--long`, `BERTH_LONG=1` and `BERTH_PREVIOUS`, the previous release.
 
 mod fixtures;
 pub mod parts;
@@ -65,6 +66,9 @@ fn all(steps: &mut Steps, install: bool, options: &TestOptions) -> Result<()> {
     if options.length == Length::Long {
         environment.push(("BERTH_LONG".to_owned(), "1".into()));
     }
+    // Beside the cells' state directories, so that hard links work.
+    let templates = tempfile::Builder::new().prefix("berth-templates-").tempdir()?;
+    environment.push(("BERTH_TEMPLATES".to_owned(), templates.path().into()));
     // A part that fails does not keep the others from running; the first failure is the answer.
     let mut outcome = Ok(());
     for part in parts {

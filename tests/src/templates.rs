@@ -1,0 +1,67 @@
+//! Shares VM templates between the cells of one test run.
+//!
+//! Without its template, the first container of each size boots on every host while the template is made. That
+//! costs a cell half a minute of CPU under TCG. So a cell that ends leaves the templates of the two common sizes
+//! in the directory `BERTH_TEMPLATES`, and later cells start with them. Nobody writes to a template, so hard
+//! links do. Sharing only saves time: a cell that gets no template makes its own.
+
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use berth_model::endpoint::EndpointDefaults;
+use berth_model::{Bytes, Demand};
+use berth_node::hypervisor::qemu::clones::{Kind, Uplink};
+
+/// The shared templates of cells whose hosts have one network driver.
+pub struct Templates(PathBuf);
+
+impl Templates {
+    /// For a cell with these arguments. `None` if nothing is shared, or if its hosts have different drivers: a
+    /// node deletes the templates of the other driver when it starts.
+    pub fn shared(arguments: &[String]) -> Option<Templates> {
+        let mut drivers = arguments.windows(2).filter(|pair| pair[0] == "--network-driver");
+        let driver = drivers.next().map_or("switch", |pair| &pair[1]);
+        let directory = std::env::var_os("BERTH_TEMPLATES").filter(|_| drivers.count() == 0)?;
+        Some(Templates(Path::new(&directory).join(driver)))
+    }
+
+    /// Puts them into a cell's state directory; returns how many.
+    pub fn give_to(&self, state: &Path) -> usize {
+        link_all(&self.0, &state.join("templates"))
+    }
+
+    pub fn take_from(&self, state: &Path) {
+        link_all(&state.join("templates"), &self.0);
+    }
+}
+
+fn link_all(from: &Path, to: &Path) -> usize {
+    let templates = fs::read_dir(from).into_iter().flatten().flatten();
+    let common = templates.filter(|entry| is_common(&entry.path()));
+    common.filter(|entry| link(&entry.path(), &to.join(entry.file_name())).is_ok()).count()
+}
+
+/// Whether it is a finished template for containers with the default memory or with `-m 64m`.
+fn is_common(template: &Path) -> bool {
+    let is_hidden =
+        template.file_name().is_some_and(|name| name.to_string_lossy().starts_with('.'));
+    let sizes = [EndpointDefaults::default().memory, Bytes::mib(64)];
+    let classes = sizes.map(|memory| Demand { memory, ..Demand::default() }.memory_class());
+    let kind = fs::read(template.join("kind.json")).ok().filter(|_| !is_hidden);
+    kind.and_then(|kind| serde_json::from_slice::<Kind>(&kind).ok()).is_some_and(|kind| {
+        kind.vcpus == 1 && kind.network == Uplink::Switch && classes.contains(&kind.memory)
+    })
+}
+
+/// The copy appears whole or not at all. Fails if it exists.
+fn link(template: &Path, copy: &Path) -> io::Result<()> {
+    let parent = copy.parent().expect("a template is in a directory");
+    fs::create_dir_all(parent)?;
+    let partial = tempfile::Builder::new().prefix(".linking").tempdir_in(parent)?;
+    for file in fs::read_dir(template)? {
+        let file = file?;
+        fs::hard_link(file.path(), partial.path().join(file.file_name()))?;
+    }
+    fs::rename(partial.path(), copy)
+}
