@@ -49,6 +49,7 @@ pub fn to_test_without_guests() -> Vec<Tool> {
     let mut tools = to_run();
     tools.push(tool("unsquashfs", "squashfs-tools", "reads the disks that berth makes of images"));
     tools.push(tool("curl", "curl", "asks the API and reads metrics"));
+    tools.push(tool("virtualenv", "virtualenv", "keeps ruff and schemathesis apart"));
     tools
 }
 
@@ -60,11 +61,6 @@ pub fn to_test() -> Vec<Tool> {
     tools.push(tool("git", "git", "has the sources of the last release"));
     tools.push(tool("perl", "perl-base", "speaks with containers from outside"));
     tools.push(tool("docker-compose", "docker-compose", "is Compose as it was before the plugin"));
-    tools.push(tool(
-        "virtualenv",
-        "virtualenv",
-        "keeps the Python program that tests the API apart",
-    ));
     tools
 }
 

@@ -23,7 +23,7 @@ use crate::compose;
 use crate::images;
 use crate::packages::{self, Apt};
 use crate::process::search_path;
-use crate::schemathesis;
+use crate::python;
 use crate::steps::Steps;
 
 /// What `berth up` takes in place of `--accelerator`.
@@ -38,7 +38,7 @@ pub fn prepare(steps: &mut Steps, workspace: &Workspace, install: bool) -> Resul
     })?;
     let schemathesis =
         steps.step("schemathesis", "the Python index must be reachable the first time", || {
-            schemathesis::prepare(&cache)
+            python::SCHEMATHESIS.prepare(&cache)
         })?;
     let compose =
         steps.step("compose", "Debian's archive must be reachable the first time", || {

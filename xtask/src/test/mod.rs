@@ -17,6 +17,8 @@ use crate::arguments::{Length, TestOptions};
 use crate::cache::Cache;
 use crate::cargo::Workspace;
 use crate::packages::Apt;
+use crate::process::{command, succeed};
+use crate::python;
 use crate::release;
 use crate::steps::{Steps, say};
 use crate::tools;
@@ -55,7 +57,11 @@ fn all(steps: &mut Steps, install: bool, options: &TestOptions) -> Result<()> {
     let parts = parts::selected(options)?;
     let guests = parts.iter().any(|part| part.work.needs_fixtures());
     let mut environment = prepare(steps, &workspace, install, guests, |steps| {
-        steps.step("lints", SEE_CARGO, || workspace.check_lints())
+        steps.step("ruff", "see its messages above", || {
+            let mut ruff = command(python::RUFF.prepare(&Cache::open()?)?);
+            succeed(ruff.args(["check", "--quiet", "--no-cache"]).current_dir(&workspace.root))
+        })?;
+        steps.step("clippy", SEE_CARGO, || workspace.check_lints())
     })?;
     let seconds = match options.length {
         Length::Quick => "1",
