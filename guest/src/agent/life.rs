@@ -57,7 +57,7 @@ impl Agent {
     /// Everything between the mounted root and the running child.
     fn surround(&mut self, spec: &GuestSpec, volumes: &mut Volumes) -> Result<Process, Trouble> {
         volumes.mount(spec, &mut self.uevents)?;
-        // After a rehearsal the VM runs another container, which may need them.
+        // A warm-up run keeps the NFS modules: the real container may need them.
         if !self.rehearsing {
             modules::discard(modules::NFS)?;
         }
