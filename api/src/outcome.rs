@@ -130,13 +130,17 @@ pub fn is_up(state: &VmState) -> bool {
     }
 }
 
-/// Answered once nothing of it runs.
+/// Answered once the run that a stop was for has ended. A run without a stop order is a later one.
 pub fn stopped(fleet: &Fleet, id: ContainerId) -> Option<()> {
-    match fleet.container(id) {
-        Some(vm) if is_up(&vm.state) || matches!(vm.state, VmState::Waiting { .. }) => None,
-        Some(ContainerVm { state: VmState::Removing { charge: Some(_), .. }, .. }) => None,
-        Some(_) | None => Some(()),
-    }
+    let is_stopping = fleet.container(id).is_some_and(|vm| match &vm.state {
+        VmState::Starting { stop, .. } | VmState::Running { stop, .. } => stop.is_some(),
+        VmState::Removing { charge, .. } => charge.is_some(),
+        VmState::Pending { .. }
+        | VmState::Created
+        | VmState::Waiting { .. }
+        | VmState::Exited { .. } => false,
+    });
+    (!is_stopping).then_some(())
 }
 
 /// Answered once what was removed holds nothing on a host that could let go of it.

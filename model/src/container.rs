@@ -32,7 +32,7 @@ use crate::meta::Meta;
 use crate::network::Attachments;
 use crate::restart::{RestartPolicy, Restarts};
 use crate::units::{Bytes, Resources, Timestamp};
-use crate::volume::Mount;
+use crate::volume::{Mount, Volume};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -287,6 +287,15 @@ impl ContainerSpec {
             }
         }
         mounted
+    }
+
+    /// Whether `--rm` and `rm -v` remove `volume` with this container. As in Docker Engine, that depends on
+    /// how it was mounted: a volume that the client named is kept.
+    pub fn removes(&self, volume: &Volume) -> bool {
+        let keeps = |mount| matches!(mount, Mount::Volume(it) if it.volume == volume.id && it.keep);
+        // Mounts that an earlier release stored have no `keep`.
+        let is_named = self.mounts().any(keeps) || self.docker_request.contains(&volume.name);
+        volume.anonymous && !is_named
     }
 
     /// What may change while it runs.

@@ -39,9 +39,13 @@ impl FeatureLevel {
     pub const AVAILABILITY: FeatureLevel = FeatureLevel(2);
     /// Snapshots are of version 5: when the run before the present one ended is kept.
     pub const SNAPSHOT_5: FeatureLevel = FeatureLevel(2);
+    /// `--rm` keeps a volume that the container mounted by name, even if it was created anonymous.
+    pub const NAMED_MOUNTS: FeatureLevel = FeatureLevel(3);
+    /// An endpoint can turn off the placement labels of `docker inspect`.
+    pub const PLACEMENT_LABELS: FeatureLevel = FeatureLevel(3);
     /// The highest that this build reads. Rises by one with each release that adds commands or changes
     /// what one does.
-    pub const NEWEST: FeatureLevel = FeatureLevel(2);
+    pub const NEWEST: FeatureLevel = FeatureLevel(3);
 }
 
 impl Default for FeatureLevel {

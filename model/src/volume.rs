@@ -368,6 +368,9 @@ pub struct VolumeMount {
     pub read_only: bool,
     /// What the image has at `path` fills an empty volume.
     pub copy: bool,
+    /// The volume was created anonymous but is mounted by name, so it is not removed with this container.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub keep: bool,
     /// The volume as the fleet has it: only in what nodes and guests are told.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub found: Option<Box<Volume>>,
@@ -443,6 +446,7 @@ mod tests {
             path: "/data".to_owned(),
             read_only: true,
             copy: false,
+            keep: false,
             found: Some(Box::new(volume)),
         }
     }

@@ -232,6 +232,7 @@ pub fn mount(disk: &VolumeDisk) -> String {
         path: format!("/{}", volume.name),
         read_only: !disk.writes,
         copy: true,
+        keep: false,
         found: Some(Box::new(volume.clone())),
     };
     Mount::Volume(mount).text()

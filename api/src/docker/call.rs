@@ -5,6 +5,7 @@ use super::error::DockerError;
 use super::peer::Peer;
 use super::query::Query;
 use super::routes::{self, Endpoint, Served};
+use super::upload::Upload;
 use super::version::ApiVersion;
 use super::{
     Docker, build, containers, disk_use, events, images, networks, system, telling, volumes,
@@ -16,8 +17,6 @@ use berth_model::command::CommandBody;
 use berth_model::{ContainerVm, Deed, EndpointId, RequestId};
 use berth_scheduler::{Accepted, Consistency, Fleet, Request as Wish, Scheduler, SubmitError};
 use bytes::Bytes;
-use http_body_util::{BodyExt as _, LengthLimitError, Limited};
-use hyper::body::{Body as _, Incoming};
 use hyper::{Method, Request, StatusCode};
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,8 +24,6 @@ use tokio::time::Instant;
 
 /// How long a command may take to be committed.
 pub(super) const SUBMIT_DEADLINE: Duration = Duration::from_secs(20);
-/// The client of a refused body may send for so long.
-const HEAR_OUT: Duration = Duration::from_secs(60);
 
 /// A request on its way through its endpoint.
 pub(super) struct Call {
@@ -37,7 +34,7 @@ pub(super) struct Call {
     pub query: Query,
     /// What the path's placeholder stands for.
     pub name: String,
-    pub request: Request<Incoming>,
+    pub request: Request<Upload>,
     /// W3C trace context of the client.
     pub traceparent: Option<String>,
 }
@@ -52,7 +49,7 @@ pub(super) struct View {
 pub(super) async fn answer(
     docker: Arc<Docker>,
     peer: Arc<Peer>,
-    request: Request<Incoming>,
+    request: Request<Upload>,
 ) -> Answer {
     let begun = Instant::now();
     let metrics = docker.metrics.clone();
@@ -77,7 +74,7 @@ type Route = Option<(&'static str, &'static str)>;
 async fn respond(
     docker: Arc<Docker>,
     peer: Arc<Peer>,
-    mut request: Request<Incoming>,
+    mut request: Request<Upload>,
 ) -> (Route, Answer) {
     let path = request.uri().path();
     let (version, path) = match ApiVersion::split(path) {
@@ -99,18 +96,17 @@ async fn respond(
         Served::NotYet(reason) | Served::Never(reason) => Err(DockerError::not_yet(reason)),
         Served::Absent(reason) => Err(DockerError::unavailable(reason)),
     };
+    let identify =
+        async { access::identify(&docker.scheduler, claim?, Consistency::Linearizable).await };
+    let caller = identify.await;
+    if caller.is_ok() {
+        request.body_mut().authenticate();
+    }
     let endpoint = match served {
         Ok(endpoint) => endpoint,
-        Err(error) => {
-            // Such as a build context. An unauthenticated client's upload is not waited for.
-            let has_body = !request.body().is_end_stream();
-            if has_body && admit(&docker, claim, Endpoint::Ping).await.is_ok() {
-                hear_out(drain(request.body_mut())).await;
-            }
-            return (route, answer::error(&error));
-        }
+        Err(error) => return (route, answer::error(&error)),
     };
-    let caller = match admit(&docker, claim, endpoint).await {
+    let caller = match caller.and_then(|caller| admit(&docker, caller, endpoint)) {
         Ok(caller) => caller,
         Err(denied) => return (route, answer::error(&denied.into())),
     };
@@ -132,18 +128,13 @@ async fn respond(
     (route, answer)
 }
 
-fn claim(peer: &Peer, request: &Request<Incoming>) -> Result<Claim, Denied> {
+fn claim(peer: &Peer, request: &Request<Upload>) -> Result<Claim, Denied> {
     let header = |name: &str| request.headers().get(name).map(|value| value.to_str().unwrap_or(""));
     Claim::read(&peer.connection, header)
 }
 
 /// Who asks, if they may do that at this endpoint.
-async fn admit(
-    docker: &Docker,
-    claim: Result<Claim, Denied>,
-    asked: Endpoint,
-) -> Result<Caller, Denied> {
-    let caller = access::identify(&docker.scheduler, claim?, Consistency::Linearizable).await?;
+fn admit(docker: &Docker, caller: Caller, asked: Endpoint) -> Result<Caller, Denied> {
     caller.may(Need::Endpoint(asked.access()))?;
     if caller.endpoint.is_some() {
         let fleet = docker.scheduler.watch().borrow().clone();
@@ -269,31 +260,12 @@ impl Call {
 
     /// The body, up to `limit` bytes.
     pub async fn body(&mut self, limit: usize) -> Result<Bytes, DockerError> {
-        match Limited::new(self.request.body_mut(), limit).collect().await {
-            Ok(collected) => Ok(collected.to_bytes()),
-            Err(error) if error.is::<LengthLimitError>() => Err(DockerError::new(
-                StatusCode::PAYLOAD_TOO_LARGE,
-                format!("the request's body is over {limit} bytes"),
-            )),
-            Err(error) => {
-                Err(DockerError::bad(format!("the request's body could not be read: {error}")))
-            }
-        }
+        self.request.body_mut().read(limit).await
     }
 
     pub fn is_head(&self) -> bool {
         self.request.method() == Method::HEAD
     }
-}
-
-pub(super) async fn drain(body: &mut Incoming) {
-    while let Some(Ok(_)) = body.frame().await {}
-}
-
-/// Lets the client send the rest of its body: one that is cut off while it sends sees a broken pipe
-/// and not the answer that says why.
-pub(super) async fn hear_out<T>(sending: impl Future<Output = T>) {
-    let _heard = tokio::time::timeout(HEAR_OUT, sending).await;
 }
 
 /// Commits a command for a client.

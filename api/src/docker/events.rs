@@ -12,10 +12,11 @@ use super::translate::time;
 use crate::clock;
 use crate::listener::stopped;
 use berth_model::{EndpointId, Happening};
-use berth_scheduler::Scheduler;
+use berth_scheduler::{Fleet, Scheduler};
 use bytes::Bytes;
 use std::io;
 use std::time::Duration;
+use tokio::time::Instant;
 
 /// How often it is looked whether the cell has a leader.
 const LOOK: Duration = Duration::from_secs(1);
@@ -44,42 +45,13 @@ pub(super) async fn follow(call: Call) -> Result<Answer, DockerError> {
             "`since` time ({since}) cannot be after `until` time ({until})"
         )));
     }
-    let left = until.map(|until| {
-        let now = clock::now().0.saturating_mul(1_000_000);
-        Duration::from_nanos(until.saturating_sub(now))
-    });
     let view = call.view().await?;
     let wanted = Wanted { endpoint: view.endpoint, since, until, filters };
     let (answer, sender) = answer::stream("application/json");
     tokio::spawn(async move {
-        let end = async {
-            match left {
-                Some(left) => tokio::time::sleep(left).await,
-                None => std::future::pending().await,
-            }
-        };
-        let past = async {
-            if since.is_some() || until.is_some() {
-                for happening in view.fleet.happenings() {
-                    wanted.tell(happening, &sender).await?;
-                }
-            }
-            Ok(())
-        };
-        let tell = async {
-            let told: Result<(), Over> = past.await;
-            match told {
-                Ok(()) if left.is_none_or(|left| !left.is_zero()) => {
-                    wanted.tell_on(&call, view.fleet.index(), &sender).await
-                }
-                Ok(()) | Err(Over) => None,
-            }
-        };
         let cut = tokio::select! {
-            // What was is told whole, also if the time is over.
             biased;
-            cut = tell => cut,
-            () = end => None,
+            cut = wanted.tell_all(&call, &view.fleet, &sender) => cut,
             () = sender.closed() => None,
             () = call.peer.hung_up() => None,
             () = call.dismissed() => None,
@@ -129,26 +101,43 @@ impl Wanted {
         Ok(())
     }
 
-    /// All that happens after `index`; resolves with why it had to be cut, or if the client left.
-    async fn tell_on(
+    /// Sends past events if a time was given, then new ones. `until` only ends the wait for new events: those
+    /// before it are all sent, however slowly the client reads. Resolves with the reason if the stream is cut.
+    async fn tell_all(
         &self,
         call: &Call,
-        mut index: u64,
+        first: &Fleet,
         sender: &BodySender,
     ) -> Option<&'static str> {
+        let end = self.until.map(|until| {
+            let now = clock::now().0.saturating_mul(1_000_000);
+            Instant::now() + Duration::from_nanos(until.saturating_sub(now))
+        });
+        if self.since.is_some() || self.until.is_some() {
+            for happening in first.happenings() {
+                self.tell(happening, sender).await.ok()?;
+            }
+        }
+        let mut index = first.index();
         let mut fleets = call.docker.scheduler.watch();
         loop {
+            let is_last = end.is_some_and(|end| end <= Instant::now());
             let fleet = fleets.borrow_and_update().clone();
             let Ok(happenings) = fleet.happenings_after(index) else {
                 return Some("more happened at once than is remembered");
             };
             for happening in happenings {
-                if self.tell(happening, sender).await.is_err() {
-                    return None;
-                }
+                self.tell(happening, sender).await.ok()?;
             }
             index = index.max(fleet.index());
-            if fleets.changed().await.is_err() {
+            if is_last {
+                return None;
+            }
+            let changed = match end {
+                Some(end) => tokio::time::timeout_at(end, fleets.changed()).await.unwrap_or(Ok(())),
+                None => fleets.changed().await,
+            };
+            if changed.is_err() {
                 return Some("this scheduler is shutting down");
             }
         }

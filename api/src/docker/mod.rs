@@ -36,6 +36,7 @@ mod system;
 mod takeover;
 mod telling;
 pub mod translate;
+mod upload;
 mod version;
 pub(crate) mod volumes;
 

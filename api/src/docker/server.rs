@@ -8,6 +8,7 @@ use super::call;
 use super::peer::Peer;
 use super::request_line;
 use super::takeover;
+use super::upload::Upload;
 use crate::access::{self, Connection};
 use crate::listener::{Listener, ServeError, Serving, stopped};
 use berth_wire::keepalive;
@@ -142,7 +143,7 @@ where
         first.notify_one();
         request.extensions_mut().insert(takeover.clone());
         Box::pin(async move {
-            let mut response = call::answer(docker, peer.clone(), request).await;
+            let mut response = call::answer(docker, peer.clone(), request.map(Upload::new)).await;
             if !takeover.is_asked() {
                 answered.tell(length);
             }

@@ -9,7 +9,6 @@
 
 use bytes::Bytes;
 use hyper::Request;
-use hyper::body::Incoming;
 use std::io::Cursor;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, Chain, ReadHalf, WriteHalf};
 use tokio::sync::{mpsc, oneshot};
@@ -45,7 +44,7 @@ pub fn channel() -> (Takeover, mpsc::Receiver<Asker>) {
 }
 
 /// Asks for the connection of `request`. The answer that follows must be the last one on it.
-pub fn ask(request: &Request<Incoming>) -> Taking {
+pub fn ask<B>(request: &Request<B>) -> Taking {
     let (asker, taking) = oneshot::channel();
     if let Some(Takeover(askers)) = request.extensions().get::<Takeover>()
         && askers.try_send(Asker(asker)).is_err()

@@ -184,6 +184,8 @@ fn headers(
     Ok(())
 }
 
+const BODY_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(30);
+
 async fn body(
     route: &Route,
     api: &Api,
@@ -193,7 +195,11 @@ async fn body(
     let most = api.limits.body;
     let too_large =
         || Problem::new(Kind::TooLarge, format!("the body is larger than {most} bytes"));
-    let bytes = match payload.to_bytes_limited(most).await {
+    let late = |_| {
+        Problem::bad(format!("the body did not arrive within {} seconds", BODY_TIMEOUT.as_secs()))
+    };
+    let read = tokio::time::timeout(BODY_TIMEOUT, payload.to_bytes_limited(most));
+    let bytes = match read.await.map_err(late)? {
         Ok(Ok(bytes)) => bytes,
         Ok(Err(error)) => return Err(Problem::bad(format!("the body was cut off: {error}"))),
         Err(_) => return Err(too_large()),

@@ -70,6 +70,7 @@ impl Made {
             path: path.to_string(),
             read_only: false,
             copy: true,
+            keep: false,
             found: Some(Box::new(self.volume.clone())),
         }
     }

@@ -37,6 +37,8 @@ pub(super) struct Beside {
     upto: u64,
     /// Nobody listens: output is dropped.
     left: bool,
+    /// The node was sent `Started`.
+    started: bool,
     exit: Option<Exit>,
 }
 
@@ -103,6 +105,7 @@ impl Agent {
             sent: 0,
             upto: OUTPUT_WINDOW,
             left: false,
+            started: false,
             exit: None,
         };
         self.beside.insert(exec, beside);
@@ -139,6 +142,7 @@ impl Agent {
                 None => {}
                 Some(Ok(said)) => {
                     moved = true;
+                    beside.started = true;
                     self.tell(GuestToHost::Exec { exec, said });
                 }
                 Some(Err(failure)) => {
@@ -147,7 +151,8 @@ impl Agent {
                     return false;
                 }
             }
-            let carried = self.carry_output_of(exec, beside);
+            // The node drops output that comes before `Started`, such as the message of a failed execve.
+            let carried = beside.started && self.carry_output_of(exec, beside);
             moved |= carried | beside.carry_stdin();
             if let Some(upto) = beside.stdin.credit_to_tell() {
                 self.tell(GuestToHost::Exec { exec, said: FromExec::StdinCredit { upto } });

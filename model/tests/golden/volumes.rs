@@ -132,6 +132,7 @@ fn what_a_guest_mounts() {
             path: "/data".to_owned(),
             read_only: false,
             copy: true,
+            keep: false,
             found: Some(Box::new(volume(place))),
         };
         Mount::Volume(mount).text()

@@ -56,6 +56,7 @@ pub fn mount(settings: &mut VmSettings, path: &str, disk: &VolumeDisk) {
         path: path.to_owned(),
         read_only: !disk.writes,
         copy: false,
+        keep: false,
         found: Some(Box::new(disk.volume.clone())),
     };
     Arc::make_mut(&mut settings.order.spec).volumes.push(Mount::Volume(mount).text());

@@ -153,9 +153,10 @@ impl Fleet {
 
     /// Those that were made for a container go with it.
     pub(super) fn remove_anonymous(&mut self, at: At, spec: &ContainerSpec) {
+        let keeps_named = self.feature_level >= FeatureLevel::NAMED_MOUNTS;
+        let goes = |it: &Volume| if keeps_named { spec.removes(it) } else { it.anonymous };
         for id in spec.mounted().into_keys() {
-            let anonymous = self.volume(id).is_some_and(|volume| volume.anonymous);
-            if anonymous && self.volume_users(id).next().is_none() {
+            if self.volume(id).is_some_and(goes) && self.volume_users(id).next().is_none() {
                 self.give_up_volume(at, id, false);
             }
         }

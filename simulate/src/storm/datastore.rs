@@ -167,6 +167,7 @@ mod tests {
                 path: "/data".to_owned(),
                 read_only,
                 copy: true,
+                keep: false,
                 found: Some(Box::new(volume)),
             };
             let spec = setting::spec(false, vec![mount], RestartPolicy::No);

@@ -185,6 +185,7 @@ fn mounts(fleet: &Fleet, dice: &mut Dice) -> Vec<VolumeMount> {
             path: format!("/{}", volume.name),
             read_only: dice.permille(300),
             copy: true,
+            keep: false,
             found: None,
         })
     };

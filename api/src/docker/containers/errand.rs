@@ -7,9 +7,10 @@ use super::signal::running_on;
 use super::{download, logs};
 use crate::clock;
 use crate::docker::answer::{self, Answer};
-use crate::docker::call::{Call, View, drain, hear_out};
+use crate::docker::call::{Call, View};
 use crate::docker::error::DockerError;
 use crate::docker::translate::{archive, top};
+use crate::docker::upload::unreadable;
 use crate::docker::volumes::place;
 use crate::streams::{NodeStream, Piece, StreamError};
 use berth_model::command::CommandBody;
@@ -90,15 +91,7 @@ pub async fn export(call: Call) -> Result<Answer, DockerError> {
 }
 
 pub async fn write_archive(mut call: Call) -> Result<Answer, DockerError> {
-    let written = unpack(&mut call).await;
-    if written.is_err() {
-        hear_out(drain(call.request.body_mut())).await;
-    }
-    written
-}
-
-async fn unpack(call: &mut Call) -> Result<Answer, DockerError> {
-    let path = path(call)?;
+    let path = path(&call)?;
     let view = call.view().await?;
     let vm = view.container(&call.name)?;
     let errand = Errand::Unpack {
@@ -106,16 +99,14 @@ async fn unpack(call: &mut Call) -> Result<Answer, DockerError> {
         keep_kinds: call.query.truth("noOverwriteDirNonDir"),
         owner: call.query.truth("copyUIDGID").then(|| vm.spec.user.clone()),
     };
-    let (mut sender, mut receiver) = open(call, &view, vm, errand).await?.split();
+    let (mut sender, mut receiver) = open(&call, &view, vm, errand).await?.split();
     let name = call.name.clone();
     let body = call.request.body_mut();
     let sending = async {
         let mut packing = Packing::default();
         let mut gathered = Vec::new();
         while let Some(frame) = body.frame().await {
-            let frame = frame.map_err(|error| {
-                DockerError::bad(format!("the request's body could not be read: {error}"))
-            })?;
+            let frame = frame.map_err(unreadable)?;
             let Some(data) = frame.data_ref() else { continue };
             for piece in packing.unpack(data)? {
                 gathered.extend_from_slice(&piece);

@@ -7,7 +7,6 @@ use crate::docker::disk_use;
 use crate::docker::error::DockerError;
 use crate::docker::telling;
 use crate::docker::translate::filter::Filters;
-use crate::docker::translate::time;
 use berth_model::command::CommandBody;
 use berth_model::{Bytes, ContainerVm, VmState};
 use berth_scheduler::SubmitError;
@@ -18,11 +17,7 @@ const FILTERS: &[&str] = &["label", "label!", "until"];
 
 pub async fn prune(call: &Call) -> Result<Answer, DockerError> {
     let filters = Filters::parse(call.query.text("filters"), FILTERS)?;
-    let until = match filters.values("until") {
-        [] => None,
-        [one] => time::parse_past_ns("until", one, clock::now())?,
-        [..] => return Err(DockerError::bad("more than one until filter specified")),
-    };
+    let until = filters.until(clock::now())?;
     let view = call.view().await?;
     let vms: Vec<&ContainerVm> = view
         .fleet

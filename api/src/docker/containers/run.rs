@@ -11,7 +11,6 @@ use berth_model::container::StopOrder;
 use berth_model::stream::StreamRequest;
 use berth_model::{ContainerId, ContainerVm, Deed, Epoch, Exit, FeatureLevel, Rejection, VmState};
 use berth_scheduler::SubmitError;
-use http_body_util::BodyExt as _;
 use hyper::StatusCode;
 use std::time::Duration;
 
@@ -21,6 +20,7 @@ const START_DEADLINE: Duration = Duration::from_secs(300);
 const STOP_SLACK: Duration = Duration::from_secs(60);
 /// How long a remove waits for the host to let go.
 const RELEASE_DEADLINE: Duration = Duration::from_secs(10);
+const START_BODY_MAX: usize = 64 << 10;
 /// Grace of a stop where neither request nor container names one.
 const GRACE_SECONDS: u32 = 10;
 
@@ -34,11 +34,8 @@ struct Subject {
 
 pub async fn start(mut call: Call) -> Result<Answer, DockerError> {
     // Before API 1.24 a start could bring a HostConfig; taking it now would be ignoring it.
-    if let Some(Ok(frame)) = call.request.body_mut().frame().await
-        && frame.data_ref().is_some_and(|data| {
-            !matches!(std::str::from_utf8(data).map(str::trim), Ok("" | "{}" | "null"))
-        })
-    {
+    let body = call.body(START_BODY_MAX).await?;
+    if !matches!(body.trim_ascii(), b"" | b"{}" | b"null") {
         return Err(DockerError::bad(
             "starting container with non-empty request body was deprecated since API v1.22 and \
              removed in v1.24",
@@ -325,7 +322,7 @@ pub async fn delete(call: &Call) -> Result<Answer, DockerError> {
     if let Ok(Err(ending)) = tokio::time::timeout(RELEASE_DEADLINE, released).await {
         return Err(ending.into());
     }
-    if call.query.truth("v") || vm.spec.auto_remove {
+    if call.query.truth("v") {
         volumes::remove_own(call, &view, &vm.spec).await;
     }
     Ok(answer::empty(StatusCode::NO_CONTENT))

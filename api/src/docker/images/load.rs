@@ -3,27 +3,21 @@
 use super::story::{self, Lines, Story};
 use super::{Committer, collect, host_on, image_store, written};
 use crate::docker::answer::Answer;
-use crate::docker::call::{Call, drain, hear_out};
+use crate::docker::call::Call;
 use crate::docker::error::DockerError;
 use crate::docker::translate::{platform, transfer};
+use crate::docker::upload::Upload;
 use crate::streams::{NodeStream, Piece, StreamError, StreamReceiver, StreamSender};
 use berth_model::stream::StreamRequest;
 use berth_model::{DatastoreId, Deed};
 use http_body_util::BodyExt as _;
-use hyper::body::Incoming;
 use rand::Rng as _;
 use tokio::task::JoinHandle;
 
 /// Streams the archive to a node that reaches the image store, and records each image that the
 /// node has made whole.
-pub async fn load(mut call: Call) -> Result<Answer, DockerError> {
-    let (stream, committer, datastore) = match open(&call).await {
-        Ok(opened) => opened,
-        Err(error) => {
-            hear_out(drain(call.request.body_mut())).await;
-            return Err(error);
-        }
-    };
+pub async fn load(call: Call) -> Result<Answer, DockerError> {
+    let (stream, committer, datastore) = open(&call).await?;
     let (sender, receiver) = stream.split();
     let quiet = call.query.truth("quiet");
     let feeding = tokio::spawn(feed(sender, call.request.into_body()));
@@ -44,16 +38,13 @@ async fn open(call: &Call) -> Result<(NodeStream, Committer, DatastoreId), Docke
 }
 
 /// Sends the request's body to the node.
-async fn feed(mut sender: StreamSender, mut body: Incoming) -> Result<StreamSender, StreamError> {
+async fn feed(mut sender: StreamSender, mut body: Upload) -> Result<StreamSender, StreamError> {
     while let Some(frame) = body.frame().await {
         let frame = frame.map_err(|error| {
             StreamError::Failed(format!("the archive was cut short on its way: {error}"))
         })?;
-        if let Ok(data) = frame.into_data()
-            && let Err(error) = sender.data(&data).await
-        {
-            drain(&mut body).await;
-            return Err(error);
+        if let Ok(data) = frame.into_data() {
+            sender.data(&data).await?;
         }
     }
     sender.eof().await?;
@@ -74,9 +65,8 @@ impl Story for Load {
     /// Trouble is always a line of the answer, as with the engine: there clients look for it.
     async fn next(&mut self) -> Result<Lines, DockerError> {
         let next = self.hear().await;
-        if let (Err(_), Some(feeding)) = (&next, &mut self.feeding) {
-            hear_out(feeding).await;
-            self.feeding = None;
+        if let Some(feeding) = self.feeding.take_if(|_| next.is_err()) {
+            feeding.abort();
         }
         Ok(next.unwrap_or_else(|error| Lines::last(vec![transfer::trouble(&error.message)])))
     }

@@ -4,7 +4,7 @@
 use super::{Committer, collect, datastore_of, host_on, image_store, made, written};
 use crate::clock;
 use crate::docker::answer::{self, Answer};
-use crate::docker::call::{Call, drain, hear_out};
+use crate::docker::call::Call;
 use crate::docker::containers::errand;
 use crate::docker::error::DockerError;
 use crate::docker::fields;
@@ -13,6 +13,7 @@ use crate::docker::translate::platform;
 use crate::docker::translate::reference::{self, Reference};
 use crate::docker::translate::request::CreateRequest;
 use crate::docker::translate::{container, transfer};
+use crate::docker::upload::unreadable;
 use crate::streams::{Piece, StreamError, StreamReceiver, StreamSender};
 use berth_model::errand::Errand;
 use berth_model::stream::{ImageRecipe, LoadedImage, StreamRequest};
@@ -28,14 +29,6 @@ use serde_json::Value;
 const BODY_MAX: usize = 384 << 10;
 
 pub async fn import(mut call: Call) -> Result<Answer, DockerError> {
-    let imported = take_in(&mut call).await;
-    if imported.is_err() {
-        hear_out(drain(call.request.body_mut())).await;
-    }
-    imported
-}
-
-async fn take_in(call: &mut Call) -> Result<Answer, DockerError> {
     let source = call.query.text("fromSrc");
     if source != "-" {
         return Err(DockerError::not_yet(format!(
@@ -56,9 +49,8 @@ async fn take_in(call: &mut Call) -> Result<Answer, DockerError> {
     let datastore = image_store(&view)?;
     let host = host_on(&view.fleet, &[datastore], &document)?.clone();
     let recipe = ImageRecipe { datastore, endpoint: view.endpoint, document, references };
-    let committer = Committer::new(call, view.endpoint);
-    let broken = |error| DockerError::bad(format!("the request's body could not be read: {error}"));
-    let layer = call.request.body_mut().into_data_stream().map_err(broken);
+    let committer = Committer::new(&call, view.endpoint);
+    let layer = call.request.body_mut().into_data_stream().map_err(unreadable);
     let loaded = make(&committer, &host, recipe, layer.boxed()).await?;
     let id = written(loaded.id);
     committer.record(datastore, loaded).await?;

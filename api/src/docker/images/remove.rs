@@ -8,7 +8,7 @@ use crate::docker::error::DockerError;
 use crate::docker::translate::filter::Filters;
 use crate::docker::translate::reference::{self, Reference};
 use crate::docker::translate::removal::{self, Around, Conflict, Removal};
-use crate::docker::translate::{image as show, platform, time};
+use crate::docker::translate::{image as show, platform};
 use berth_model::command::{CommandBody, RemovedImage};
 use berth_model::{Bytes, Deed, Image, ImageId};
 use hyper::StatusCode;
@@ -60,15 +60,11 @@ pub async fn delete(call: &Call) -> Result<Answer, DockerError> {
 pub async fn prune(call: &Call) -> Result<Answer, DockerError> {
     let filters = Filters::parse(call.query.text("filters"), PRUNE_FILTERS)?;
     let dangling_only = filters.truth("dangling")?.unwrap_or(true);
-    let until = match filters.values("until") {
-        [] => None,
-        [text] => time::moment("until", text, clock::now())?,
-        [..] => return Err(DockerError::bad("more than one until filter specified")),
-    };
+    let until = filters.until(clock::now())?;
     let view = call.view().await?;
     let goes = |image: &&Image| {
         (!dangling_only || image.tags().next().is_none())
-            && until.is_none_or(|until| show::created(image) <= until)
+            && until.is_none_or(|until| show::created(image).0 <= until / 1_000_000)
             && filters.pass_labels(&image.config.labels)
     };
     let ids: Vec<ImageId> =
@@ -77,9 +73,9 @@ pub async fn prune(call: &Call) -> Result<Answer, DockerError> {
     for id in ids {
         // Each time anew: what one shared with another is freed with the last of them.
         let view = call.view().await?;
-        let Some(image) = view.fleet.image(view.endpoint, id).filter(|image| !image.removed) else {
-            continue;
-        };
+        // It may have been tagged since the list was made.
+        let image = view.fleet.image(view.endpoint, id).filter(|image| !image.removed);
+        let Some(image) = image.filter(goes) else { continue };
         if view.fleet.containers_of(view.endpoint).any(|vm| vm.spec.image == id) {
             continue;
         }

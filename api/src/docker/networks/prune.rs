@@ -9,7 +9,7 @@ use crate::docker::call::{Call, View};
 use crate::docker::error::DockerError;
 use crate::docker::translate::filter::Filters;
 use crate::docker::translate::network::{self, Listed};
-use crate::docker::translate::{nic, time};
+use crate::docker::translate::nic;
 use berth_model::command::CommandBody;
 use berth_model::{Bytes, Deed, Named, Network, NetworkId, Rejection, Told};
 use berth_scheduler::SubmitError;
@@ -62,11 +62,7 @@ fn in_use(call: &Call, id: NetworkId, name: &str) -> DockerError {
 
 pub async fn prune(call: &Call) -> Result<Answer, DockerError> {
     let filters = Filters::parse(call.query.text("filters"), FILTERS)?;
-    let until = match filters.values("until") {
-        [] => None,
-        [one] => time::parse_past_ns("until", one, clock::now())?,
-        [..] => return Err(DockerError::bad("more than one until filter specified")),
-    };
+    let until = filters.until(clock::now())?;
     let view = call.view().await?;
     let goes = |network: &&Network| {
         !network.is_default()

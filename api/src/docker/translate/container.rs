@@ -461,6 +461,7 @@ pub mod tests {
             path: "/var/lib".to_owned(),
             read_only: true,
             copy: true,
+            keep: false,
             found: None,
         };
         let texts = [Mount::Volume(mount).text(), "/own".to_owned()];

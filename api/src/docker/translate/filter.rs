@@ -1,6 +1,7 @@
 //! `filters` of list endpoints: `{"label":{"a=b":true}}`, or the older `{"label":["a=b"]}`.
 
-use super::Invalid;
+use super::{Invalid, time};
+use berth_model::Timestamp;
 use serde_json::Value;
 use std::collections::BTreeMap;
 
@@ -80,6 +81,18 @@ impl Filters {
                 other => Err(Invalid::bad(format!("invalid filter '{name}={other}'"))),
             },
             [..] => Err(Invalid::bad(format!("invalid filter '{name}': give one value"))),
+        }
+    }
+
+    /// The `until` of a prune, in nanoseconds since 1970. `0` is a time, before which nothing was created.
+    pub fn until(&self, now: Timestamp) -> Result<Option<u64>, Invalid> {
+        match self.values("until") {
+            [] => Ok(None),
+            [one] if one.is_empty() => {
+                Err(Invalid::bad("the until filter needs a time or a duration"))
+            }
+            [one] => Ok(Some(time::parse_past_ns("until", one, now)?.unwrap_or(0))),
+            [..] => Err(Invalid::bad("more than one until filter specified")),
         }
     }
 

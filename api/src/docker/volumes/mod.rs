@@ -146,7 +146,7 @@ pub(super) async fn prune(call: &Call) -> Result<Answer, DockerError> {
 /// `docker volume prune`.
 pub(super) async fn remove_own(call: &Call, view: &View, spec: &ContainerSpec) {
     for id in spec.mounted().into_keys() {
-        if view.fleet.volume(id).is_some_and(|volume| volume.anonymous) {
+        if view.fleet.volume(id).is_some_and(|volume| spec.removes(volume)) {
             give_up(call, view, id).await;
         }
     }

@@ -50,7 +50,7 @@ impl Mounting {
         }
         // Of several that have something at one path the last counts, as with the engine.
         for (name, read_only) in wishes.from.iter().rev() {
-            planned.share(view.container(name)?, name, *read_only, &wishes.memory)?;
+            planned.share(&view.fleet, view.container(name)?, name, *read_only, &wishes.memory)?;
         }
         let knows_volumes = view.fleet.feature_level() >= FeatureLevel::VOLUMES;
         let has_store = view.fleet.volume_store(view.endpoint, DEFAULT_STORE).is_some();
@@ -87,6 +87,7 @@ impl Mounting {
                 new.name
             )));
         }
+        let keep = found.is_some_and(|found| found.anonymous);
         let id = match found.map(|found| found.id).or_else(|| same.map(|new| new.id)) {
             Some(id) => id,
             None => {
@@ -96,7 +97,8 @@ impl Mounting {
                 id
             }
         };
-        let mount = VolumeMount { volume: id, path: path.clone(), read_only, copy, found: None };
+        let mount =
+            VolumeMount { volume: id, path: path.clone(), read_only, copy, keep, found: None };
         self.mounts.insert(path, Mount::Volume(mount));
         Ok(())
     }
@@ -104,6 +106,7 @@ impl Mounting {
     /// Mounts what another container has, where nothing else is.
     fn share(
         &mut self,
+        fleet: &Fleet,
         other: &ContainerVm,
         name: &str,
         read_only: bool,
@@ -123,7 +126,9 @@ impl Mounting {
                 }
             };
             let read_only = read_only || mount.read_only;
-            let mount = VolumeMount { read_only, copy: false, ..mount };
+            let volume = fleet.volume(mount.volume);
+            let keep = volume.is_some_and(|it| it.anonymous && !other.spec.removes(it));
+            let mount = VolumeMount { read_only, copy: false, keep, ..mount };
             self.mounts.insert(mount.path.clone(), Mount::Volume(mount));
         }
         Ok(())

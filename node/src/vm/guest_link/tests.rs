@@ -75,6 +75,7 @@ fn an_older_agent_is_not_set_up_with_volumes() {
         path: "/data".to_owned(),
         read_only: false,
         copy: true,
+        keep: false,
         found: None,
     };
     let (directory, volume) = ("/own".to_owned(), Mount::Volume(mount).text());

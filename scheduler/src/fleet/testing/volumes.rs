@@ -33,6 +33,7 @@ pub(crate) fn mounting(volumes: &[(u8, bool)]) -> ContainerSpec {
         path: format!("/data-{n}"),
         read_only: !writes,
         copy: true,
+        keep: false,
         found: None,
     };
     let volumes = volumes.iter().map(|volume| Mount::Volume(mount(volume)).text()).collect();

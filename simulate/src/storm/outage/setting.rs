@@ -162,6 +162,7 @@ pub fn container(id: ContainerId, number: usize) -> CommandBody {
         path: "/data".to_owned(),
         read_only: false,
         copy: true,
+        keep: false,
         found: None,
     });
     let restart = if number % 5 == 1 { RestartPolicy::No } else { RestartPolicy::Always };

@@ -133,6 +133,7 @@ impl Cell {
             path: "/data".to_owned(),
             read_only: false,
             copy: true,
+            keep: false,
             found: None,
         };
         let wanted = Wanted {

@@ -1,0 +1,184 @@
+//! The body of a request, with an idle timeout.
+//!
+//! A body that is dropped before its end is read and discarded in the background. Otherwise the connection
+//! would be reset, and a client that is still sending would see a broken pipe in place of the answer.
+
+use super::error::DockerError;
+use bytes::Bytes;
+use http_body_util::BodyExt as _;
+use http_body_util::combinators::BoxBody;
+use hyper::StatusCode;
+use hyper::body::{Body, Frame, SizeHint};
+use std::io;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+use tokio::time::{Sleep, sleep, timeout};
+
+/// For a body that the client has whole: JSON, or one with a `Content-Length`.
+pub const IDLE: Duration = Duration::from_secs(30);
+/// For a chunked archive, which may come through a pipe from a slow program.
+const IDLE_STREAMED: Duration = Duration::from_secs(600);
+/// How long the body of an unauthenticated client is discarded, in all.
+const LINGER: Duration = Duration::from_secs(2);
+
+pub struct Upload {
+    /// `None` after its end or an error.
+    rest: Option<BoxBody<Bytes, io::Error>>,
+    idle: Duration,
+    /// Runs only while a frame is awaited, so that a slow reader does not count against the client.
+    timer: Option<Pin<Box<Sleep>>>,
+    authenticated: bool,
+}
+
+impl Upload {
+    pub fn new<B>(body: B) -> Upload
+    where
+        B: Body<Data = Bytes, Error: std::error::Error + Send + Sync> + Send + Sync + 'static,
+    {
+        let idle = if body.size_hint().exact().is_some() { IDLE } else { IDLE_STREAMED };
+        let rest = Some(body.map_err(io::Error::other).boxed());
+        Upload { rest, idle, timer: None, authenticated: false }
+    }
+
+    /// From now on the rest is discarded for as long as the client keeps sending.
+    pub fn authenticate(&mut self) {
+        self.authenticated = true;
+    }
+
+    /// The whole body, up to `limit` bytes.
+    pub async fn read(&mut self, limit: usize) -> Result<Bytes, DockerError> {
+        self.idle = IDLE;
+        let mut whole = Vec::new();
+        loop {
+            let announced = usize::try_from(self.size_hint().lower()).unwrap_or(usize::MAX);
+            if whole.len().saturating_add(announced) > limit {
+                let text = format!("the request's body is over {limit} bytes");
+                return Err(DockerError::new(StatusCode::PAYLOAD_TOO_LARGE, text));
+            }
+            let Some(frame) = self.frame().await else { return Ok(whole.into()) };
+            if let Some(data) = frame.map_err(unreadable)?.data_ref() {
+                whole.extend_from_slice(data);
+            }
+        }
+    }
+}
+
+/// The answer to a body that failed with `error`.
+pub fn unreadable(error: io::Error) -> DockerError {
+    let is_late = error.kind() == io::ErrorKind::TimedOut;
+    let status = if is_late { StatusCode::REQUEST_TIMEOUT } else { StatusCode::BAD_REQUEST };
+    DockerError::new(status, format!("the request's body could not be read: {error}"))
+}
+
+impl Body for Upload {
+    type Data = Bytes;
+    type Error = io::Error;
+
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<io::Result<Frame<Bytes>>>> {
+        let Upload { rest, idle, timer, .. } = self.get_mut();
+        let Some(body) = rest else { return Poll::Ready(None) };
+        let frame = match Pin::new(body).poll_frame(context) {
+            Poll::Ready(frame) => frame,
+            Poll::Pending => {
+                ready!(timer.get_or_insert_with(|| Box::pin(sleep(*idle))).as_mut().poll(context));
+                let text = format!("the client sent nothing for {} seconds", idle.as_secs());
+                Some(Err(io::Error::new(io::ErrorKind::TimedOut, text)))
+            }
+        };
+        *timer = None;
+        if !matches!(frame, Some(Ok(_))) {
+            *rest = None;
+        }
+        Poll::Ready(frame)
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.rest.as_ref().map_or(SizeHint::with_exact(0), Body::size_hint)
+    }
+}
+
+impl Drop for Upload {
+    fn drop(&mut self) {
+        let Some(mut rest) = self.rest.take().filter(|rest| !rest.is_end_stream()) else { return };
+        let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
+        let limit = if self.authenticated { Duration::MAX } else { LINGER };
+        let discard =
+            async move { while let Ok(Some(Ok(_))) = timeout(IDLE, rest.frame()).await {} };
+        runtime.spawn(async move { timeout(limit, discard).await });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use http_body_util::{Full, StreamBody};
+    use tokio::sync::mpsc;
+    use tokio::time::Instant;
+    use tokio_stream::wrappers::ReceiverStream;
+
+    type Client = mpsc::Sender<io::Result<Frame<Bytes>>>;
+
+    fn chunked() -> (Client, Upload) {
+        let (client, frames) = mpsc::channel(1);
+        (client, Upload::new(StreamBody::new(ReceiverStream::new(frames))))
+    }
+
+    async fn send(client: &Client, text: &'static str) -> bool {
+        client.send(Ok(Frame::data(text.into()))).await.is_ok()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn half_a_body_times_out() {
+        let ((client, mut upload), began) = (chunked(), Instant::now());
+        assert!(send(&client, "{\"Image\":").await);
+        assert_eq!(upload.read(100).await.unwrap_err().status, StatusCode::REQUEST_TIMEOUT);
+        assert_eq!(began.elapsed(), IDLE);
+        assert!(client.is_closed());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_streamed_archive_may_pause_and_a_slow_reader_does_not_count() {
+        let (client, mut upload) = chunked();
+        let late = async {
+            sleep(IDLE * 10).await;
+            send(&client, "tar").await
+        };
+        assert!(tokio::join!(upload.frame(), late).0.unwrap().is_ok());
+        sleep(IDLE_STREAMED * 2).await;
+        let began = Instant::now();
+        assert_eq!(upload.frame().await.unwrap().unwrap_err().kind(), io::ErrorKind::TimedOut);
+        assert_eq!(began.elapsed(), IDLE_STREAMED);
+    }
+
+    #[tokio::test]
+    async fn a_body_may_reach_its_limit_and_not_pass_it() {
+        let read = async |limit| Upload::new(Full::new(Bytes::from("1234"))).read(limit).await;
+        assert_eq!(read(4).await.unwrap(), "1234");
+        assert_eq!(read(3).await.unwrap_err().status, StatusCode::PAYLOAD_TOO_LARGE);
+        let (client, mut upload) = chunked();
+        assert!(send(&client, "1234").await);
+        assert_eq!(upload.read(3).await.unwrap_err().status, StatusCode::PAYLOAD_TOO_LARGE);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_dropped_body_is_discarded_briefly_unless_its_client_is_authenticated() {
+        for authenticated in [true, false] {
+            let (client, mut upload) = chunked();
+            if authenticated {
+                upload.authenticate();
+            }
+            drop(upload);
+            let mut sent = 0;
+            while sent < 1000 && send(&client, "tar").await {
+                sent += 1;
+                sleep(Duration::from_millis(900)).await;
+            }
+            assert_eq!(sent, if authenticated { 1000 } else { 3 });
+            client.closed().await;
+        }
+    }
+}
