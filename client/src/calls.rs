@@ -3,9 +3,9 @@
 use crate::options::{ListQuery, WriteOptions, segment};
 use crate::view::{
     CapacityRequest, CapacityView, CellView, ClusterPolicyView, ClusterRequest, ClusterView,
-    ContainerVmRequest, ContainerVmView, DatastoreChange, DatastoreView, EndpointPatch,
-    EndpointRequest, EndpointSettings, EndpointView, HostPatch, HostView, ImageView, JoinRequest,
-    JoinedView, ListView, NetworkView, NewTokenView, PolicyRequest, RevocationRequest,
+    ContainerVmRequest, ContainerVmView, DatastoreChange, DatastoreView, DockerSettings,
+    EndpointPatch, EndpointRequest, EndpointSettings, EndpointView, HostPatch, HostView, ImageView,
+    JoinRequest, JoinedView, ListView, NetworkView, NewTokenView, PolicyRequest, RevocationRequest,
     RevocationView, RevocationsView, StopRequest, TokenRequest, TokenView, TrialView,
     WhatIfRequest, WhatIfView,
 };
@@ -180,6 +180,16 @@ impl Client {
         options: &WriteOptions,
     ) -> Result<EndpointView, ClientError> {
         let path = format!("/v1/endpoints/{}", segment(endpoint));
+        self.write(Method::PATCH, &path, options, Some(request)).await
+    }
+
+    pub async fn patch_docker_settings(
+        &self,
+        endpoint: &str,
+        request: &DockerSettings,
+        options: &WriteOptions,
+    ) -> Result<EndpointView, ClientError> {
+        let path = format!("/v1/endpoints/{}/docker", segment(endpoint));
         self.write(Method::PATCH, &path, options, Some(request)).await
     }
 

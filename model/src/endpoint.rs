@@ -6,6 +6,9 @@ use crate::meta::Meta;
 use crate::units::{Bytes, MilliCpus};
 use serde::{Deserialize, Serialize};
 
+/// Label of an endpoint that has turned placement labels off.
+const PLACEMENT_LABELS: &str = "berth.placement-labels";
+
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Endpoint {
     pub id: EndpointId,
@@ -23,6 +26,19 @@ impl Endpoint {
     /// the label that a container would ask with.
     pub fn boots_cold(&self) -> bool {
         self.meta.labels.get(BOOT_LABEL).is_some_and(|value| value == COLD_BOOT)
+    }
+
+    /// Whether `docker inspect` and `docker ps` add the labels `berth.host`, `berth.cluster` and `berth.datastore`.
+    pub fn shows_placement_labels(&self) -> bool {
+        !self.meta.labels.contains_key(PLACEMENT_LABELS)
+    }
+
+    pub fn show_placement_labels(&mut self, shown: bool) {
+        if shown {
+            self.meta.labels.remove(PLACEMENT_LABELS);
+        } else {
+            self.meta.labels.insert(PLACEMENT_LABELS.to_owned(), "false".to_owned());
+        }
     }
 
     pub fn boot_cold(&mut self, cold: bool) {

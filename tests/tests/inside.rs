@@ -72,6 +72,12 @@ fn processes_run_beside_the_main_one(docker: &Docker, other: &Docker) {
     let said = format!("{}{}", missing.stdout, missing.stderr);
     assert!(said.contains("executable file not found in $PATH"), "{missing:?}");
     assert_eq!(docker.run(&["exec", "box", "/etc"]).code, Some(126));
+    docker.ok(&["exec", "box", "sh", "-c", "echo true > /tmp/script; chmod +x /tmp/script"]);
+    // The message comes before the agent knows that the process has ended, in most runs.
+    for _ in 0..5 {
+        let failed = docker.run(&["exec", "box", "/tmp/script"]);
+        assert!(failed.stderr.contains("exec format error"), "{failed:?}");
+    }
 
     claim("-d leaves it running");
     assert_eq!(docker.ok(&["exec", "-d", "box", "sh", "-c", "echo made > /made"]), "");

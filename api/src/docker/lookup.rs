@@ -113,6 +113,10 @@ impl View {
             volumes: volumes.map(|found| (found, show::mountpoint(&self.fleet, found))).collect(),
             networks: nics.iter().filter_map(|nic| self.fleet.network(nic.network)).collect(),
             linked: linked.map(|vm| (vm.id, vm.name.as_str())).collect(),
+            hides_placement_labels: self
+                .fleet
+                .endpoint(self.endpoint)
+                .is_some_and(|endpoint| !endpoint.shows_placement_labels()),
         }
     }
 }

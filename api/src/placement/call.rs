@@ -14,6 +14,9 @@ use serde::de::DeserializeOwned;
 use std::sync::Arc;
 use std::time::Duration;
 
+/// How long a request body may take to arrive.
+const BODY_TIMEOUT: Duration = Duration::from_secs(30);
+
 /// A request that its operation may be asked for.
 pub struct Call {
     pub api: web::Data<Api>,
@@ -183,8 +186,6 @@ fn headers(
     }
     Ok(())
 }
-
-const BODY_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(30);
 
 async fn body(
     route: &Route,

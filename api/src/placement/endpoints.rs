@@ -15,8 +15,8 @@ use berth_model::command::{CommandBody, Condition};
 use berth_model::endpoint::EndpointDefaults;
 use berth_model::event::Subject;
 use berth_model::view::{
-    EndpointPatch, EndpointRequest, EndpointSettings, EndpointView, ListView, QuotaPatch,
-    QuotaView, SYSTEM_ENDPOINT, bounds,
+    DockerSettings, EndpointPatch, EndpointRequest, EndpointSettings, EndpointView, ListView,
+    QuotaPatch, QuotaView, SYSTEM_ENDPOINT, bounds,
 };
 use berth_model::{Access, Bytes, Endpoint, EndpointId, MilliCpus, Quota};
 
@@ -135,6 +135,24 @@ pub const OPERATIONS: &[Operation] = &[
         handler: handler!(patch),
     },
     Operation {
+        verb: Verb::Patch,
+        path: "/v1/endpoints/{endpoint}/docker",
+        id: "patchDockerSettings",
+        needs: Need::Cell(Access::Admin),
+        tag: "endpoints",
+        summary: "Changes how the endpoint answers Docker clients.",
+        parameters: &[&[NAME], CHANGE],
+        body: Some(Body {
+            schema: schema_of::<DockerSettings>,
+            required: true,
+            example: r#"{"placement_labels": true}"#,
+        }),
+        answers: &[ONE],
+        problems: &[Kind::Conflict, Kind::LowSpace],
+        links: &[],
+        handler: handler!(patch_docker),
+    },
+    Operation {
         verb: Verb::Delete,
         path: "/v1/endpoints/{endpoint}",
         id: "deleteEndpoint",
@@ -202,7 +220,17 @@ async fn create(call: Call) -> Result<HttpResponse, Problem> {
 
 async fn put(call: Call) -> Result<HttpResponse, Problem> {
     let wanted: EndpointSettings = call.body()?;
-    configure(&call, false, |_| (defaults(&wanted), quota(&wanted.quota), wanted.cold_boot)).await
+    let settings = (defaults(&wanted), quota(&wanted.quota), wanted.cold_boot);
+    configure(&call, false, |endpoint| set_up(endpoint.id, settings)).await
+}
+
+async fn patch_docker(call: Call) -> Result<HttpResponse, Problem> {
+    let wanted: DockerSettings = call.body()?;
+    let command = |endpoint: &Endpoint| CommandBody::SetPlacementLabels {
+        endpoint: endpoint.id,
+        shown: wanted.placement_labels.unwrap_or(endpoint.shows_placement_labels()),
+    };
+    configure(&call, false, command).await
 }
 
 /// How often a patch is made anew when somebody else was faster.
@@ -212,7 +240,7 @@ async fn patch(call: Call) -> Result<HttpResponse, Problem> {
     let patch: EndpointPatch = call.body()?;
     let mut tries = 0;
     loop {
-        let answer = configure(&call, true, |endpoint| patched(endpoint, &patch)).await;
+        let answer = configure(&call, true, |it| set_up(it.id, patched(it, &patch))).await;
         tries += 1;
         match answer {
             Err(problem)
@@ -244,7 +272,7 @@ fn set_up(id: EndpointId, (defaults, quota, cold_boot): Settings) -> CommandBody
 async fn configure(
     call: &Call,
     on_this: bool,
-    settings: impl FnOnce(&Endpoint) -> Settings,
+    command: impl FnOnce(&Endpoint) -> CommandBody,
 ) -> Result<HttpResponse, Problem> {
     let wish = Wish::read(call);
     let reading = reading(call).await?;
@@ -255,7 +283,7 @@ async fn configure(
     if on_this {
         condition = condition.or(Some(Condition { subject, modified }));
     }
-    let configure = set_up(id, settings(endpoint));
+    let configure = command(endpoint);
     let api = &call.api;
     wish.submit_if(api, EndpointId::SYSTEM, "configure endpoint", condition, configure).await?;
     let fleet = newest(api);

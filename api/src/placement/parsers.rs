@@ -14,10 +14,10 @@ use berth_fuzz::Fuzz;
 use berth_model::token::JoinToken;
 use berth_model::view::{
     AvailabilityPatch, CapacityRequest, ClusterRequest, ContainerNetworkRequest,
-    ContainerVmRequest, DatastoreChange, DrainRequest, EndpointPatch, EndpointRequest,
-    EndpointSettings, ExtendRequest, HostPatch, JoinRequest, MigrationRequest, PlacementRequest,
-    PolicyRequest, ReplicaRequest, RevocationRequest, RulePut, RuleRequest, ShutdownRequest,
-    StopRequest, TokenRequest, VolumeAdoption, VolumeChange, VolumeJobRequest,
+    ContainerVmRequest, DatastoreChange, DockerSettings, DrainRequest, EndpointPatch,
+    EndpointRequest, EndpointSettings, ExtendRequest, HostPatch, JoinRequest, MigrationRequest,
+    PlacementRequest, PolicyRequest, ReplicaRequest, RevocationRequest, RulePut, RuleRequest,
+    ShutdownRequest, StopRequest, TokenRequest, VolumeAdoption, VolumeChange, VolumeJobRequest,
     VolumeScheduleRequest, VolumeStoreRequest, WhatIfRequest,
 };
 use berth_model::{CellId, Credential, Incarnation, Revision};
@@ -32,7 +32,7 @@ fn read<T: DeserializeOwned>(body: &[u8]) -> Result<(), String> {
 }
 
 /// Operations by id, and the type of each one's body.
-const READERS: [(&str, Reader); 30] = [
+const READERS: [(&str, Reader); 31] = [
     ("askCapacity", read::<CapacityRequest>),
     ("createCluster", read::<ClusterRequest>),
     ("createContainerVm", read::<ContainerVmRequest>),
@@ -40,6 +40,7 @@ const READERS: [(&str, Reader); 30] = [
     ("createEndpoint", read::<EndpointRequest>),
     ("putEndpoint", read::<EndpointSettings>),
     ("patchEndpoint", read::<EndpointPatch>),
+    ("patchDockerSettings", read::<DockerSettings>),
     ("patchHost", read::<HostPatch>),
     ("createPlacements", read::<PlacementRequest>),
     ("patchPlacement", read::<ExtendRequest>),

@@ -255,7 +255,8 @@ impl Played {
                 }
                 Want::Stop { order, .. } => {
                     let run = self.runs.lock().unwrap().get(&key).cloned();
-                    if let Some(run) = run {
+                    let ignores = |run: &Run| run.words.iter().any(|it| it == "ignoring-sigterm");
+                    if let Some(run) = run.filter(|run| order.signal != 15 || !ignores(run)) {
                         self.exit(key, &run, 128 + i32::from(order.signal));
                     }
                 }

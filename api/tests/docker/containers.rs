@@ -207,3 +207,23 @@ fn a_name_that_is_taken_and_a_signal_to_nobody_are_told_in_the_engine_s_words() 
         assert_eq!((killed.status, killed.message()), (409, text));
     });
 }
+
+#[test]
+fn a_stop_returns_when_its_run_has_ended_although_a_restart_brings_another() {
+    with_cell(1, |cell| async move {
+        cell.load_busybox().await;
+        cell.created("slow", &["sleep", "ignoring-sigterm"], json!({})).await;
+        assert_eq!(cell.post("/containers/slow/start").await.status, 204);
+        let restart = async {
+            let is_stopping = |vm: &berth_model::ContainerVm| {
+                matches!(vm.state, berth_model::VmState::Running { stop: Some(_), .. })
+            };
+            let mut fleets = cell.scheduler.watch();
+            fleets.wait_for(|fleet| fleet.containers().any(is_stopping)).await.unwrap();
+            cell.post("/containers/slow/restart?signal=KILL").await
+        };
+        let (stopped, restarted) = tokio::join!(cell.post("/containers/slow/stop?t=-1"), restart);
+        assert_eq!((stopped.status, restarted.status), (204, 204));
+        assert_eq!(cell.get("/containers/slow/json").await.json()["State"]["Status"], "running");
+    });
+}

@@ -194,3 +194,22 @@ fn a_query_may_hold_quotes_that_are_not_encoded() {
         assert!(refused.message().starts_with("invalid filter 'frob'"), "{refused:?}");
     });
 }
+
+#[test]
+fn events_up_to_a_past_time_are_all_sent() {
+    with_cell(1, |cell| async move {
+        cell.load_busybox().await;
+        let tag = |number| format!("/images/busybox/tag?repo=many&tag={number}");
+        for first in (0..600).step_by(50) {
+            let paths: Vec<String> = (first..first + 50).map(tag).collect();
+            futures_util::future::join_all(paths.iter().map(|path| cell.post(path))).await;
+        }
+        let tags = |fleet: &berth_scheduler::Fleet| {
+            fleet.happenings().filter(|it| it.told.deed == berth_model::Deed::Tagged).count()
+        };
+        let fleet = cell.scheduler.watch().wait_for(|it| tags(it) == 600).await.unwrap().clone();
+        let last = fleet.happenings().last().unwrap().at.0;
+        let path = format!("/events?since=0&until={}.{:03}999999", last / 1000, last % 1000);
+        assert_eq!(cell.get(&path).await.text().matches(r#""Action":"tag""#).count(), 600);
+    });
+}

@@ -7,8 +7,8 @@ use super::{drain, get, incident, mobility, output};
 use anyhow::{Context, Result};
 use berth_client::WriteOptions;
 use berth_client::view::{
-    ClusterRequest, DatastoreChange, EndpointPatch, EndpointRequest, HostPatch, PolicyRequest,
-    QuotaPatch, QuotaView,
+    ClusterRequest, DatastoreChange, DockerSettings, EndpointPatch, EndpointRequest, EndpointView,
+    HostPatch, PolicyRequest, QuotaPatch, QuotaView,
 };
 
 /// Take a host out of placing, or put it back. What runs there stays; `berth host drain` moves it.
@@ -155,6 +155,10 @@ pub struct Defaults {
     /// start, and it shares nothing with others.
     #[arg(long, value_name = "WANTED")]
     cold_boot: Option<bool>,
+    /// Whether `docker inspect` and `docker ps` add the labels berth.host, berth.cluster and berth.datastore.
+    /// Turn them off for tools that compare labels, such as Terraform.
+    #[arg(long, value_name = "SHOWN")]
+    placement_labels: Option<bool>,
 }
 
 /// The most that an endpoint may hold.
@@ -258,6 +262,20 @@ pub async fn datastore(verb: DatastoreVerb) -> Result<()> {
     get::print(&get::DATASTORES, &view, connection.output)
 }
 
+async fn set_docker_settings(
+    connection: &Connection,
+    view: EndpointView,
+    flags: Defaults,
+) -> Result<EndpointView> {
+    if flags.placement_labels.is_none() {
+        return Ok(view);
+    }
+    let mut settings = DockerSettings::default();
+    settings.placement_labels = flags.placement_labels;
+    let answer = connection.client()?.patch_docker_settings(&view.id, &settings, &OPTIONS).await;
+    told(answer).with_context(|| format!("--placement-labels of `{}` was not set", view.name))
+}
+
 pub async fn endpoint(verb: EndpointVerb) -> Result<()> {
     match verb {
         EndpointVerb::Create { name, defaults, quota, connection } => {
@@ -271,6 +289,7 @@ pub async fn endpoint(verb: EndpointVerb) -> Result<()> {
             };
             let answer = connection.client()?.create_endpoint(&request, &OPTIONS).await;
             let view = told(answer).context("the endpoint was not created")?;
+            let view = set_docker_settings(&connection, view, defaults).await?;
             get::print(&get::ENDPOINTS, &view, connection.output)
         }
         EndpointVerb::Set { endpoint, defaults, quota, unlimited, connection } => {
@@ -283,6 +302,7 @@ pub async fn endpoint(verb: EndpointVerb) -> Result<()> {
             };
             let answer = connection.client()?.patch_endpoint(&endpoint, &patch, &OPTIONS).await;
             let view = told(answer).with_context(|| format!("`{endpoint}` was not changed"))?;
+            let view = set_docker_settings(&connection, view, defaults).await?;
             get::print(&get::ENDPOINTS, &view, connection.output)
         }
         EndpointVerb::Delete { endpoint, connection } => {

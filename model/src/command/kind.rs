@@ -78,6 +78,7 @@ impl CommandBody {
             CommandBody::CancelMigration { .. } => "cancel_migration",
             CommandBody::DrainHost { .. } => "drain_host",
             CommandBody::ShutDownHost { .. } => "shut_down_host",
+            CommandBody::SetPlacementLabels { .. } => "set_placement_labels",
         }
     }
 
@@ -103,6 +104,7 @@ impl CommandBody {
             | CommandBody::TagImage { .. }
             | CommandBody::RestartContainer { .. }
             | CommandBody::SetUpEndpoint { .. }
+            | CommandBody::SetPlacementLabels { .. }
             | CommandBody::CreateVolume(_)
             | CommandBody::ResizeVolume { .. }
             | CommandBody::SetVolumeStore { .. }
@@ -161,6 +163,9 @@ impl CommandBody {
     /// The cell's level must be as high for it to be taken. What a release adds names its own here,
     /// before the row for all others. There is no cell yet when one is founded, and so no level.
     pub fn level(&self) -> FeatureLevel {
+        if matches!(self, CommandBody::SetPlacementLabels { .. }) {
+            return FeatureLevel::PLACEMENT_LABELS;
+        }
         if matches!(self, CommandBody::RestartContainer { .. }) {
             return FeatureLevel::RESTARTS;
         }

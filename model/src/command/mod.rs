@@ -385,4 +385,9 @@ pub enum CommandBody {
         reboot: bool,
         policy: Option<ShutdownPolicy>,
     },
+    /// See [`crate::endpoint::Endpoint::shows_placement_labels`].
+    SetPlacementLabels {
+        endpoint: EndpointId,
+        shown: bool,
+    },
 }

@@ -18,10 +18,17 @@ pub struct EndpointView {
     /// Each of its container VMs has a machine that boots by itself and shares nothing with others.
     #[serde(default)]
     pub cold_boot: bool,
+    /// See `PATCH /v1/endpoints/{endpoint}/docker`.
+    #[serde(default = "placement_labels_default")]
+    pub placement_labels: bool,
     pub quota: QuotaView,
     pub usage: UsageView,
     pub container_vms: u32,
     pub images: u32,
+}
+
+const fn placement_labels_default() -> bool {
+    true
 }
 
 /// The most that an endpoint may hold at once; what is absent has no limit.
@@ -113,6 +120,17 @@ pub struct EndpointPatch {
     pub cold_boot: Option<bool>,
     #[serde(default)]
     pub quota: QuotaPatch,
+}
+
+/// The body of `PATCH /v1/endpoints/{endpoint}/docker`: an absent member keeps its value.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct DockerSettings {
+    /// Whether `docker inspect` and `docker ps` add the labels `berth.host`, `berth.cluster` and
+    /// `berth.datastore`. True by default. The member `Berth` of their output has the same facts.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub placement_labels: Option<bool>,
 }
 
 /// Limits to change: null takes one away, what is not said stays.

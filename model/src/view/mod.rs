@@ -47,8 +47,8 @@ pub use container_vm::{
 pub use datastore::{DatastoreChange, DatastoreView};
 pub use demand::{DemandRequest, DemandView, DiskRequest};
 pub use endpoint::{
-    EndpointPatch, EndpointRequest, EndpointSettings, EndpointView, QuotaPatch, QuotaView,
-    UsageView,
+    DockerSettings, EndpointPatch, EndpointRequest, EndpointSettings, EndpointView, QuotaPatch,
+    QuotaView, UsageView,
 };
 pub use event::{EventPageView, EventView, RevisionView};
 pub use explanation::{ExplanationView, HostRefusalView};

@@ -121,11 +121,22 @@ impl Fleet {
         quota: Quota,
         cold_boot: Option<bool>,
     ) -> Answer {
+        self.change_endpoint(at, id, |endpoint| {
+            endpoint.defaults = defaults;
+            endpoint.quota = quota;
+            endpoint.boot_cold(cold_boot.unwrap_or(endpoint.boots_cold()));
+        })
+    }
+
+    pub(super) fn change_endpoint(
+        &mut self,
+        at: At,
+        id: EndpointId,
+        change: impl FnOnce(&mut Endpoint),
+    ) -> Answer {
         let Some(before) = self.endpoint(id) else { return Err(Rejection::NoSuchEndpoint) };
         let mut endpoint = Endpoint::clone(before);
-        endpoint.defaults = defaults;
-        endpoint.quota = quota;
-        endpoint.boot_cold(cold_boot.unwrap_or(before.boots_cold()));
+        change(&mut endpoint);
         if endpoint == *before {
             return Ok(Change::Nothing);
         }

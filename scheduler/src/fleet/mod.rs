@@ -384,6 +384,9 @@ impl Fleet {
             CommandBody::ShutDownHost { host, reboot, policy } => {
                 self.shut_down_host(at, host, reboot, policy)
             }
+            CommandBody::SetPlacementLabels { endpoint, shown } => {
+                self.change_endpoint(at, endpoint, |it| it.show_placement_labels(shown))
+            }
         }
     }
 }

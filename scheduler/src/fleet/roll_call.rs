@@ -108,6 +108,7 @@ impl Fleet {
             | CommandBody::RemoveHost { .. }
             | CommandBody::ConfigureEndpoint { .. }
             | CommandBody::SetUpEndpoint { .. }
+            | CommandBody::SetPlacementLabels { .. }
             | CommandBody::RemoveEndpoint { .. }
             | CommandBody::CreateRule(_)
             | CommandBody::ReplaceRule { .. }

@@ -18,7 +18,8 @@ use serde_json::Value;
 pub async fn inspect(call: &Call) -> Result<Answer, DockerError> {
     let view = call.view().await?;
     let vm = view.container(&call.name)?;
-    let mut shown = container::inspect(vm, &view.around(vm));
+    let around = view.around(vm);
+    let mut shown = container::inspect(vm, &around);
     if call.version.is_before(45) {
         let networks = &mut shown["NetworkSettings"]["Networks"];
         nic::show_to_older(networks, vm.id, !call.version.is_before(44));
@@ -30,7 +31,11 @@ pub async fn inspect(call: &Call) -> Result<Answer, DockerError> {
         shown["ExecIDs"] = exec::running(vm.id, view.fleet.happenings());
     }
     if let Some(incident) = delta_replaced(&view, vm) {
-        shown["Config"]["Labels"]["berth.delta-replaced"] = format!("incident {incident}").into();
+        let text = Value::from(format!("incident {incident}"));
+        if !around.hides_placement_labels {
+            shown["Config"]["Labels"]["berth.delta-replaced"] = text.clone();
+        }
+        shown["Berth"]["DeltaReplaced"] = text;
     }
     if call.query.truth("size") {
         let sizes = disk_use::sizes(call, &view, std::iter::once(vm)).await;

@@ -2,7 +2,7 @@
 
 use super::Default::Text;
 use super::Rule::{Honoured, Ignored, Never, NotYet, Weighed, Within};
-use super::network_connect::{LINK_LOCAL, TOLD};
+use super::network_connect::LINK_LOCAL;
 use super::{Field, Verdict};
 use serde_json::Value;
 
@@ -83,7 +83,7 @@ pub const CONTAINER_CREATE: &[Field] = &[
     Field("HostConfig.CpuRealtimePeriod", Never(REALTIME, &[])),
     Field("HostConfig.CpuRealtimeRuntime", Never(REALTIME, &[])),
     Field("HostConfig.CpusetCpus", Honoured),
-    Field("HostConfig.CpusetMems", NotYet(MEMORY_SET, &[Text("0")])),
+    Field("HostConfig.CpusetMems", Weighed(weigh_memory_nodes)),
     Field(
         "HostConfig.Devices",
         Never("devices of the host cannot be handed to a container VM; leave --device out", &[]),
@@ -214,16 +214,21 @@ pub const CONTAINER_CREATE: &[Field] = &[
     Field("NetworkingConfig.EndpointsConfig{}.Aliases", Honoured),
     Field("NetworkingConfig.EndpointsConfig{}.DriverOpts", Honoured),
     Field("NetworkingConfig.EndpointsConfig{}.GwPriority", Honoured),
-    Field("NetworkingConfig.EndpointsConfig{}.NetworkID", Never(TOLD, &[])),
-    Field("NetworkingConfig.EndpointsConfig{}.EndpointID", Never(TOLD, &[])),
-    Field("NetworkingConfig.EndpointsConfig{}.Gateway", Never(TOLD, &[])),
-    Field("NetworkingConfig.EndpointsConfig{}.IPAddress", Honoured),
-    Field("NetworkingConfig.EndpointsConfig{}.IPPrefixLen", Never(TOLD, &[])),
-    Field("NetworkingConfig.EndpointsConfig{}.IPv6Gateway", Honoured),
-    Field("NetworkingConfig.EndpointsConfig{}.GlobalIPv6Address", Honoured),
-    Field("NetworkingConfig.EndpointsConfig{}.GlobalIPv6PrefixLen", Never(TOLD, &[])),
-    Field("NetworkingConfig.EndpointsConfig{}.DNSNames", Never(TOLD, &[])),
+    Field("NetworkingConfig.EndpointsConfig{}.NetworkID", Ignored),
+    Field("NetworkingConfig.EndpointsConfig{}.EndpointID", Ignored),
+    Field("NetworkingConfig.EndpointsConfig{}.Gateway", Ignored),
+    Field("NetworkingConfig.EndpointsConfig{}.IPAddress", Ignored),
+    Field("NetworkingConfig.EndpointsConfig{}.IPPrefixLen", Ignored),
+    Field("NetworkingConfig.EndpointsConfig{}.IPv6Gateway", Ignored),
+    Field("NetworkingConfig.EndpointsConfig{}.GlobalIPv6Address", Ignored),
+    Field("NetworkingConfig.EndpointsConfig{}.GlobalIPv6PrefixLen", Ignored),
+    Field("NetworkingConfig.EndpointsConfig{}.DNSNames", Ignored),
 ];
+
+fn weigh_memory_nodes(value: &Value) -> Result<(), Verdict> {
+    let is_default = value.is_null() || matches!(value.as_str(), Some("" | "0"));
+    if is_default { Ok(()) } else { Err(Verdict::NotYet(MEMORY_SET)) }
+}
 
 /// Clients look for the `default` that they asked for.
 fn weigh_isolation(value: &Value) -> Result<(), Verdict> {

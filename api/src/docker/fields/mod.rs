@@ -49,7 +49,8 @@ pub const BODIES: &[(&str, &[Field])] = &[
 #[derive(Clone, Copy, Debug)]
 pub enum Rule {
     Honoured,
-    /// Accepted and dropped, because Docker Engine on Linux with the classic image store ignores it.
+    /// Accepted without effect, because Docker Engine on Linux with the classic image store ignores it.
+    /// Inspect may show it.
     Ignored,
     /// Refused for good unless it has its default: what a container VM cannot be, and what to do
     /// instead.
@@ -288,7 +289,7 @@ impl Table {
     }
 }
 
-/// Whether the field is to be honoured; a refused one with its default is left out.
+/// Whether the field is kept; a refused one with its default is left out.
 fn keep(
     path: &str,
     rule: Rule,
@@ -296,7 +297,7 @@ fn keep(
     says_nothing: impl Fn(&[Default]) -> bool,
 ) -> Result<bool, Refused> {
     match rule {
-        Rule::Honoured => Ok(true),
+        Rule::Honoured | Rule::Ignored => Ok(true),
         Rule::Weighed(weigh) => match weigh(value) {
             Ok(()) => Ok(true),
             Err(Verdict::Never(reason)) => Err(Refused::never(path, reason)),
@@ -305,7 +306,7 @@ fn keep(
         Rule::Never(_, defaults) | Rule::NotYet(_, defaults) if says_nothing(defaults) => Ok(false),
         Rule::Never(reason, _) => Err(Refused::never(path, reason)),
         Rule::NotYet(reason, _) => Err(Refused::not_yet(path, reason)),
-        Rule::Ignored | Rule::Within => Ok(false),
+        Rule::Within => Ok(false),
     }
 }
 

@@ -1,11 +1,10 @@
 //! The rows of the bodies of `POST /networks/{id}/connect` and `disconnect`.
 
 use super::Field;
-use super::Rule::{Honoured, Never};
+use super::Rule::{Honoured, Ignored, Never};
 
 pub const LINK_LOCAL: &str =
     "a container has one address on each network; leave --link-local-ip out";
-pub const TOLD: &str = "it is what inspect tells of a connection, and not a wish; leave it out";
 
 pub const NETWORK_CONNECT: &[Field] = &[
     Field("Container", Honoured),
@@ -19,15 +18,15 @@ pub const NETWORK_CONNECT: &[Field] = &[
     Field("EndpointConfig.Aliases", Honoured),
     Field("EndpointConfig.DriverOpts", Honoured),
     Field("EndpointConfig.GwPriority", Honoured),
-    Field("EndpointConfig.NetworkID", Never(TOLD, &[])),
-    Field("EndpointConfig.EndpointID", Never(TOLD, &[])),
-    Field("EndpointConfig.Gateway", Never(TOLD, &[])),
-    Field("EndpointConfig.IPAddress", Honoured),
-    Field("EndpointConfig.IPPrefixLen", Never(TOLD, &[])),
-    Field("EndpointConfig.IPv6Gateway", Honoured),
-    Field("EndpointConfig.GlobalIPv6Address", Honoured),
-    Field("EndpointConfig.GlobalIPv6PrefixLen", Never(TOLD, &[])),
-    Field("EndpointConfig.DNSNames", Never(TOLD, &[])),
+    Field("EndpointConfig.NetworkID", Ignored),
+    Field("EndpointConfig.EndpointID", Ignored),
+    Field("EndpointConfig.Gateway", Ignored),
+    Field("EndpointConfig.IPAddress", Ignored),
+    Field("EndpointConfig.IPPrefixLen", Ignored),
+    Field("EndpointConfig.IPv6Gateway", Ignored),
+    Field("EndpointConfig.GlobalIPv6Address", Ignored),
+    Field("EndpointConfig.GlobalIPv6PrefixLen", Ignored),
+    Field("EndpointConfig.DNSNames", Ignored),
 ];
 
 pub const NETWORK_DISCONNECT: &[Field] = &[

@@ -191,9 +191,9 @@ fn fields_that_the_document_does_not_name_are_dropped() {
 }
 
 #[test]
-fn fields_that_docker_engine_ignores_on_linux_are_dropped() {
+fn fields_that_docker_engine_ignores_on_linux_are_kept_for_inspect() {
     let body = json!({"ArgsEscaped": true, "HostConfig": {"CpuCount": 2, "CpuPercent": 50}});
-    assert_eq!(check(body), r#"{"HostConfig":{}}"#);
+    assert_eq!(check(body.clone()), body.to_string());
 }
 
 #[test]

@@ -95,7 +95,10 @@ fn before_networks(
 /// A place on the network that its client calls `name`, as a command has it: the fleet draws what is not said.
 pub fn nic(view: &View, name: &str, wish: NicWish) -> Result<Nic, DockerError> {
     let network = view.network(name)?;
-    let NicWish { address, mac, aliases, links, priority, rates } = wish;
+    let NicWish { address, mac, aliases, links, priority, rates, copied } = wish;
+    // On a container network the fleet generates MAC addresses with this first byte, and clients cannot name one.
+    let is_external = network.kept.is_some_and(|network| network.outer.is_some());
+    let mac = mac.filter(|mac| !(copied && is_external && mac[0] == 0x06));
     if network.name == DEFAULT_NETWORK {
         if address.is_some() {
             return Err(DockerError::bad(

@@ -1,5 +1,6 @@
 //! `HostConfig` of inspect: what was decided from the spec, what was only asked for as it was asked.
 
+use super::container::Surroundings;
 use super::nic;
 use super::request::{self, HostConfig};
 use super::restart;
@@ -8,13 +9,15 @@ use berth_model::{ContainerVm, MilliCpus};
 use serde_json::{Value, json};
 
 /// Shown as the client wrote them; nothing changes them after create.
-const ECHOED: [&str; 28] = [
+const ECHOED: [&str; 30] = [
     "Annotations",
     "Binds",
     "CapAdd",
     "CapDrop",
     "ConsoleSize",
     "ContainerIDFile",
+    "CpuCount",
+    "CpuPercent",
     "CpusetMems",
     "DnsOptions",
     "ExtraHosts",
@@ -42,8 +45,9 @@ const ECHOED: [&str; 28] = [
 /// What runs containers, whatever it is called by.
 const RUNTIME: &str = "vm";
 
-/// `asked` is the checked `HostConfig` of the create request, or null.
-pub fn show(vm: &ContainerVm, asked: &Value) -> Value {
+/// `request` is the checked create request, or null.
+pub fn show(vm: &ContainerVm, request: &Value, around: &Surroundings<'_>) -> Value {
+    let asked = &request["HostConfig"];
     let mut shown = defaults();
     for name in ECHOED {
         if let Some(value) = asked.get(name).filter(|value| says(name, value)) {
@@ -65,7 +69,17 @@ pub fn show(vm: &ContainerVm, asked: &Value) -> Value {
         Some(paths) => json!(paths),
         None => json!(own),
     };
-    let (nano, quota, period) = cpu(spec.demand.cpu, asked);
+    if let Some(links) = legacy_links(vm, around) {
+        shown["Links"] = json!(links);
+    }
+    // Limits from the endpoint's defaults are shown as 0. A container VM of `/v1` has no request to compare with.
+    let is_set = |name: &str| request["Image"].is_null() || asked[name].as_i64() > Some(0);
+    let (nano, quota, period) = if is_set("NanoCpus") || is_set("CpuQuota") {
+        cpu(spec.demand.cpu, asked)
+    } else {
+        (0, asked["CpuQuota"].as_i64().unwrap_or(0), asked["CpuPeriod"].as_i64().unwrap_or(0))
+    };
+    let memory = if is_set("Memory") { spec.demand.memory.0 } else { 0 };
     let decided = json!({
         "AutoRemove": spec.auto_remove,
         "CpuPeriod": period,
@@ -75,10 +89,9 @@ pub fn show(vm: &ContainerVm, asked: &Value) -> Value {
         "Dns": spec.dns,
         "DnsSearch": spec.dns_search,
         "MaskedPaths": paths(&confinement.masked_paths, &MASKED_PATHS),
-        "Memory": spec.demand.memory.0,
+        "Memory": memory,
         "MemoryReservation": spec.demand.memory_reservation.0,
-        // No swap: the sum of memory and swap is the memory.
-        "MemorySwap": spec.demand.memory.0,
+        "MemorySwap": memory_swap(memory, asked["MemorySwap"].as_i64()),
         "NanoCpus": nano,
         "NetworkMode": network_mode(vm, asked),
         "PidsLimit": confinement.pids_limit,
@@ -90,6 +103,23 @@ pub fn show(vm: &ContainerVm, asked: &Value) -> Value {
         shown.extend(decided);
     }
     shown
+}
+
+/// As requested, unless an update has raised the memory above it. Docker Engine's default is twice the memory.
+fn memory_swap(memory: u64, asked: Option<i64>) -> i64 {
+    let memory = i64::try_from(memory).unwrap_or(i64::MAX);
+    let asked = asked.filter(|swap| *swap == -1 || memory > 0 && *swap >= memory);
+    asked.unwrap_or(memory.saturating_mul(2))
+}
+
+/// Links on the default network, which Docker Engine shows as `/db:/web/alias`. Watchtower and Ansible parse that.
+fn legacy_links(vm: &ContainerVm, around: &Surroundings<'_>) -> Option<Vec<String>> {
+    let default = around.networks.iter().find(|network| network.is_default())?;
+    let nic = vm.spec.network.attachments()?.nics.iter().find(|nic| nic.network == default.id)?;
+    let links = nic.links.iter().map(|(alias, linked)| {
+        format!("/{}:/{}/{alias}", nic::linked_name(linked, around), vm.name)
+    });
+    Some(links.collect::<Vec<_>>()).filter(|links| !links.is_empty())
 }
 
 /// As it was asked for; the default has a name.
@@ -124,7 +154,7 @@ pub fn cpu_shares(ours: Option<u16>, asked: Option<u64>) -> u64 {
 }
 
 /// What the engine shows where nobody asked for anything.
-const NULL: [&str; 11] = [
+const NULL: [&str; 12] = [
     "Binds",
     "CapAdd",
     "CapDrop",
@@ -133,6 +163,7 @@ const NULL: [&str; 11] = [
     "ExtraHosts",
     "GroupAdd",
     "Links",
+    "MemorySwappiness",
     "SecurityOpt",
     "Ulimits",
     "VolumesFrom",
@@ -146,7 +177,16 @@ const EMPTY: [&str; 7] = [
     "Devices",
     "DnsOptions",
 ];
-const ZERO: [&str; 4] = ["BlkioWeight", "CpuRealtimePeriod", "CpuRealtimeRuntime", "OomScoreAdj"];
+const ZERO: [&str; 8] = [
+    "BlkioWeight",
+    "CpuCount",
+    "CpuPercent",
+    "CpuRealtimePeriod",
+    "CpuRealtimeRuntime",
+    "IOMaximumBandwidth",
+    "IOMaximumIOps",
+    "OomScoreAdj",
+];
 const NO_TEXT: [&str; 9] = [
     "Cgroup",
     "CgroupParent",
@@ -201,5 +241,14 @@ mod tests {
         assert_eq!(cpu_shares(Some(50), Some(1000)), 512);
         assert_eq!(cpu_shares(Some(1), None), 10);
         assert_eq!(cpu_shares(None, Some(0)), 0);
+    }
+
+    #[test]
+    fn swap_is_never_shown_below_the_memory() {
+        assert_eq!(memory_swap(0, None), 0);
+        assert_eq!(memory_swap(64, None), 128);
+        assert_eq!(memory_swap(64, Some(64)), 64);
+        assert_eq!(memory_swap(64, Some(-1)), -1);
+        assert_eq!(memory_swap(96, Some(64)), 192);
     }
 }

@@ -175,6 +175,7 @@ pub fn summary(vm: &ContainerVm, around: &Surroundings<'_>, now: Timestamp) -> V
         "HostConfig": {"NetworkMode": nic::first_network(vm, around)},
         "NetworkSettings": {"Networks": nic::network_settings(vm, around).networks},
         "Mounts": container::volumes(vm, around),
+        "Berth": container::placement(vm, around),
     })
 }
 

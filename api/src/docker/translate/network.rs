@@ -4,6 +4,7 @@ mod request;
 
 pub use request::{NetworkRequest, read_address};
 
+use self::request::{ATTACHABLE, RANGE_GIVEN};
 use super::filter::Filters;
 use super::{Invalid, nic, time};
 use berth_model::command::NewNetwork;
@@ -130,6 +131,9 @@ impl<'a> Listed<'a> {
             Some(network) => (&network.options, &network.meta.labels),
             None => (&nothing, &nothing),
         };
+        let mut options = options.clone();
+        let attachable = options.remove(ATTACHABLE).is_some();
+        options.remove(RANGE_GIVEN);
         json!({
             "Name": self.name,
             "Id": self.id.to_string(),
@@ -140,7 +144,7 @@ impl<'a> Listed<'a> {
             "EnableIPv6": self.kept.is_some_and(|network| network.subnet6.is_some()),
             "IPAM": {"Driver": "default", "Options": null, "Config": self.subnets()},
             "Internal": self.kept.is_some_and(|network| network.internal),
-            "Attachable": false,
+            "Attachable": attachable,
             "Ingress": false,
             "ConfigFrom": {"Network": ""},
             "ConfigOnly": false,
@@ -159,7 +163,7 @@ impl<'a> Listed<'a> {
                 let gateway = subnet6.of(gateway).to_string();
                 json!({"Subnet": subnet6.to_string(), "Gateway": gateway})
             });
-            if network.range != subnet {
+            if network.range != subnet || network.options.contains_key(RANGE_GIVEN) {
                 shown["IPRange"] = json!(network.range.to_string());
             }
             if !network.reserved.is_empty() {

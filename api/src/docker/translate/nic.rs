@@ -5,7 +5,7 @@ use super::network::{self, NONE};
 use super::request::{CreateRequest, HostConfig};
 use super::{Invalid, ports};
 use berth_model::container::NetworkMode;
-use berth_model::network::{DEFAULT_NETWORK, Linked, Nic};
+use berth_model::network::{DEFAULT_NETWORK, Linked, Nic, mac_of};
 use berth_model::{ContainerId, ContainerVm, NetworkId, Rates, VmState};
 use bollard_stubs::models::{EndpointIpamConfig, EndpointSettings, NetworkSettings};
 use serde::Deserialize;
@@ -33,13 +33,12 @@ pub struct EndpointRequest {
     pub aliases: Option<Vec<String>>,
     pub driver_opts: Option<BTreeMap<String, String>>,
     pub gw_priority: Option<i64>,
-    /// What inspect tells. Compose repeats in it, and in the next two, what `ipam_config` says.
+    /// Output of inspect that a client sends back, as is the next. It asks for nothing, but shows whether
+    /// `mac_address` was generated.
     #[serde(rename = "IPAddress")]
     pub ip_address: Option<String>,
-    #[serde(rename = "IPv6Gateway")]
-    pub ipv6_gateway: Option<String>,
-    #[serde(rename = "GlobalIPv6Address")]
-    pub global_ipv6_address: Option<String>,
+    #[serde(rename = "EndpointID")]
+    pub endpoint_id: Option<String>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
@@ -61,6 +60,8 @@ pub struct NicWish {
     pub links: Vec<(String, String)>,
     pub priority: i32,
     pub rates: Rates,
+    /// The settings are a copy of those of a running container.
+    pub copied: bool,
 }
 
 impl EndpointRequest {
@@ -70,23 +71,17 @@ impl EndpointRequest {
         if said(&addresses.ipv6).is_some() {
             return Err(Invalid::bad(NO_IP6));
         }
-        for (field, repeated, wished) in [
-            ("IPAddress", &self.ip_address, &addresses.ipv4),
-            ("IPv6Gateway", &self.ipv6_gateway, &addresses.ipv6),
-            ("GlobalIPv6Address", &self.global_ipv6_address, &addresses.ipv6),
-        ] {
-            if said(repeated).is_some() && repeated != wished {
-                return Err(Invalid::bad(format!(
-                    "{field} is refused: it is what inspect tells of a connection, and not a wish; name \
-                     addresses in IPAMConfig"
-                )));
-            }
-        }
+        // A MAC address that was generated from the old container's IP address stays with that address.
+        let old_address = self.ip_address.as_ref().and_then(|text| text.parse().ok());
+        let mac = said(&self.mac_address).map(|text| read_mac(&text)).transpose()?;
+        let copied = said(&self.endpoint_id).is_some();
+        let mac = mac.filter(|mac| !copied || old_address.map(mac_of) != Some(*mac));
         let address = said(&addresses.ipv4).map(|text| network::read_address(&text)).transpose()?;
         let priority = self.gw_priority.unwrap_or(0);
         Ok(NicWish {
             address,
-            mac: said(&self.mac_address).map(|text| read_mac(&text)).transpose()?,
+            mac,
+            copied,
             aliases: self.aliases.clone().unwrap_or_default(),
             links: self.links.iter().flatten().map(|text| read_link(text)).collect(),
             priority: i32::try_from(priority)
@@ -154,7 +149,11 @@ pub fn wishes(request: &CreateRequest) -> Result<Vec<(String, NicWish)>, Invalid
         None => {}
     }
     let Some((_, first)) = wishes.first_mut() else { return Ok(wishes) };
-    first.links.extend(host.links.iter().flatten().map(|text| read_link(text)));
+    for link in host.links.iter().flatten().map(|text| read_link(text)) {
+        if !first.links.contains(&link) {
+            first.links.push(link);
+        }
+    }
     if let Some(text) = request.mac_address.as_ref().filter(|text| !text.is_empty()) {
         let mac = read_mac(text)?;
         if first.mac.is_some_and(|own| own != mac) {
@@ -172,10 +171,20 @@ fn called(name: &str) -> &str {
     if matches!(name, "" | "default") { DEFAULT_NETWORK } else { name }
 }
 
-/// `db:database`, or `db` alone.
+/// `db:database`, `db` alone, or `/db:/web/database` as inspect shows it.
 fn read_link(text: &str) -> (String, String) {
     let (container, alias) = text.split_once(':').unwrap_or((text, text));
-    (container.to_owned(), alias.trim_start_matches('/').to_owned())
+    let alias = alias.rsplit_once('/').map_or(alias, |(_, last)| last);
+    (container.trim_start_matches('/').to_owned(), alias.to_owned())
+}
+
+pub fn linked_name(linked: &Linked, around: &Surroundings<'_>) -> String {
+    match linked {
+        Linked::Container(id) => {
+            around.linked.get(id).map_or_else(|| id.short(), |name| (*name).to_owned())
+        }
+        Linked::Named(name) => name.clone(),
+    }
 }
 
 /// `02:42:ac:11:00:02`; zeros are none.
@@ -258,15 +267,8 @@ fn settings(vm: &ContainerVm, nic: &Nic, around: &Surroundings<'_>) -> (String, 
         ipv4_address: Some(nic.address.to_string()),
         ..EndpointIpamConfig::default()
     });
-    let links = nic.links.iter().map(|(alias, linked)| {
-        let name = match linked {
-            Linked::Container(id) => {
-                around.linked.get(id).map_or_else(|| id.short(), |name| (*name).to_owned())
-            }
-            Linked::Named(name) => name.clone(),
-        };
-        format!("{name}:{alias}")
-    });
+    let links = nic.links.iter();
+    let links = links.map(|(alias, linked)| format!("{}:{alias}", linked_name(linked, around)));
     shown.links = Some(links.collect::<Vec<_>>()).filter(|links| !links.is_empty());
     shown.aliases = Some(nic.aliases.clone()).filter(|aliases| !aliases.is_empty());
     shown.gw_priority = Some(nic.priority.into());
@@ -322,6 +324,30 @@ fn names(vm: &ContainerVm, nic: &Nic) -> Vec<String> {
     names
 }
 
+/// Adds the members of `Networks` that Docker Engine shows even when they are empty, and spells driver options as
+/// the create request did.
+pub fn complete(networks: &mut Value, request: &CreateRequest) {
+    let config = request.networking_config.as_ref();
+    let asked = config.and_then(|config| config.endpoints_config.as_ref());
+    for (name, shown) in networks.as_object_mut().into_iter().flatten() {
+        let Some(members) = shown.as_object_mut() else { continue };
+        for member in ["IPAMConfig", "Links", "Aliases", "DriverOpts", "DNSNames"] {
+            members.entry(member).or_insert(Value::Null);
+        }
+        for member in ["IPv6Gateway", "GlobalIPv6Address"] {
+            members.entry(member).or_insert(json!(""));
+        }
+        for member in ["GwPriority", "GlobalIPv6PrefixLen"] {
+            members.entry(member).or_insert(json!(0));
+        }
+        let spelled = asked.and_then(|asked| asked.get(name)?.as_ref()?.driver_opts.as_ref());
+        let is_same = |rates| shown["DriverOpts"] == json!(options(rates));
+        if let Some(spelled) = spelled.filter(|spelled| rates(spelled).is_ok_and(is_same)) {
+            shown["DriverOpts"] = json!(spelled);
+        }
+    }
+}
+
 /// Makes `Networks` what clients of before API 1.45 look for: the short id is an alias. Before 1.44 there were
 /// no `DNSNames` (`has_names`).
 pub fn show_to_older(networks: &mut Value, container: ContainerId, has_names: bool) {
@@ -333,7 +359,9 @@ pub fn show_to_older(networks: &mut Value, container: ContainerId, has_names: bo
         }
         let mut aliases =
             members.get("Aliases").and_then(Value::as_array).cloned().unwrap_or_default();
-        aliases.push(json!(container.short()));
+        if !aliases.contains(&json!(container.short())) {
+            aliases.push(json!(container.short()));
+        }
         members.insert("Aliases".to_owned(), Value::Array(aliases));
         if !has_names {
             members.remove("DNSNames");
@@ -374,11 +402,11 @@ mod tests {
     fn what_is_said_of_the_whole_container_is_for_its_first_network() {
         let body = json!({
             "MacAddress": "02:42:0A:00:00:05",
-            "HostConfig": {"NetworkMode": "web", "Links": ["db:database", "/cache"]},
+            "HostConfig": {"NetworkMode": "web", "Links": ["db:database", "/cache", "/db:/web/database"]},
         });
         let found = wishes(&CreateRequest::read(body).unwrap()).unwrap().remove(0).1;
         assert_eq!(found.mac, Some([2, 0x42, 10, 0, 0, 5]));
-        let links = [("db", "database"), ("/cache", "cache")];
+        let links = [("db", "database"), ("cache", "cache")];
         assert_eq!(found.links, links.map(|(name, alias)| (name.to_owned(), alias.to_owned())));
         let other = json!({
             "MacAddress": "02:42:0a:00:00:05",
@@ -403,23 +431,13 @@ mod tests {
     }
 
     #[test]
-    fn what_inspect_tells_may_repeat_a_wish_and_is_none_itself() {
-        let endpoint = |endpoint: Value| {
-            check(json!({"NetworkingConfig": {"EndpointsConfig": {"web": endpoint}}}))
+    fn addresses_that_inspect_showed_ask_for_nothing() {
+        let read = |mac: &str| {
+            let shown = json!({"EndpointID": "e1", "IPAddress": "10.0.0.6", "MacAddress": mac});
+            serde_json::from_value::<EndpointRequest>(shown).unwrap().wish().unwrap()
         };
-        let wish = json!({"IPv4Address": "10.0.0.5"});
-        assert_eq!(endpoint(json!({"IPAMConfig": wish, "IPAddress": "10.0.0.5"})), "web");
-        for (field, address) in [
-            ("IPAddress", "10.0.0.6"),
-            ("IPv6Gateway", "fd00::1"),
-            ("GlobalIPv6Address", "fd00::5"),
-        ] {
-            let refused = endpoint(json!({"IPAMConfig": wish, field: address}));
-            assert!(refused.starts_with(&format!("{field} is refused")), "{refused}");
-        }
-        assert!(endpoint(json!({"IPAddress": "10.0.0.5"})).starts_with("IPAddress is refused"));
-        let six = json!({"IPAMConfig": {"IPv6Address": "fd00::5"}, "IPv6Gateway": "fd00::5"});
-        assert_eq!(endpoint(six), NO_IP6);
+        assert_eq!(read("02:42:0a:00:00:06"), NicWish { copied: true, ..NicWish::default() });
+        assert_eq!(read("02:42:0a:00:00:07").mac, Some([2, 0x42, 10, 0, 0, 7]));
     }
 
     #[test]

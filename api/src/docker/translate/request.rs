@@ -43,6 +43,9 @@ pub struct CreateRequest {
     pub stop_timeout: Option<i64>,
     pub healthcheck: Option<HealthWish>,
     pub shell: Option<Vec<String>>,
+    /// Only shown by inspect, as is the next.
+    pub on_build: Option<Vec<String>>,
+    pub args_escaped: Option<bool>,
     pub host_config: Option<HostConfig>,
     pub networking_config: Option<NetworkingConfig>,
 }
@@ -92,8 +95,10 @@ pub struct HostConfig {
     pub sysctls: Option<BTreeMap<String, String>>,
     pub masked_paths: Option<Vec<String>>,
     pub readonly_paths: Option<Vec<String>>,
-    /// Shown by inspect, and of no other effect.
+    /// Only shown by inspect, as are the next two.
     pub annotations: Option<BTreeMap<String, String>>,
+    pub cpu_count: Option<i64>,
+    pub cpu_percent: Option<i64>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]

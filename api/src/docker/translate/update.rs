@@ -54,7 +54,7 @@ pub fn read(checked: Value, vm: &ContainerVm) -> Result<(ContainerUpdate, Vec<St
 }
 
 /// Inspect shows these as they were asked for, and further updates must fit them.
-const KEPT: [&str; 4] = ["CpuPeriod", "CpuQuota", "CpuShares", "NanoCpus"];
+const KEPT: [&str; 6] = ["CpuPeriod", "CpuQuota", "CpuShares", "Memory", "MemorySwap", "NanoCpus"];
 
 /// The create request of `vm` with what an update asks for in its place.
 pub fn request(checked: &Value, vm: &ContainerVm) -> String {
@@ -155,8 +155,10 @@ mod tests {
         };
         let made = r#"{"HostConfig":{"CpuShares":2,"Init":true},"Image":"a"}"#;
         let shares = r#"{"HostConfig":{"CpuShares":3,"Init":true},"Image":"a"}"#;
-        assert_eq!(check(made, json!({"CpuShares": 3, "CpuQuota": 0, "Memory": 7})), shares);
-        assert_eq!(check(made, json!({"CpuShares": 0, "NanoCpus": null, "Memory": 7})), made);
+        assert_eq!(check(made, json!({"CpuShares": 3, "CpuQuota": 0, "PidsLimit": 7})), shares);
+        assert_eq!(check(made, json!({"CpuShares": 0, "NanoCpus": null, "PidsLimit": 7})), made);
+        let memory = r#"{"HostConfig":{"CpuShares":2,"Init":true,"Memory":7},"Image":"a"}"#;
+        assert_eq!(check(made, json!({"Memory": 7})), memory);
         // Made through `/v1`, or with what is no object and says nothing.
         let quota = r#"{"HostConfig":{"CpuQuota":50000}}"#;
         for made in ["", r#"{"HostConfig":[]}"#, r#"{"HostConfig":null}"#] {

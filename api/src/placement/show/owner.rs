@@ -68,6 +68,7 @@ pub fn endpoint(fleet: &Fleet, endpoint: &Endpoint) -> EndpointView {
         default_memory_bytes: endpoint.defaults.memory.0,
         default_disk_bytes: endpoint.defaults.disk.0,
         cold_boot: endpoint.boots_cold(),
+        placement_labels: endpoint.shows_placement_labels(),
         quota: QuotaView {
             cpu_millis: endpoint.quota.cpu.map(|cpu| cpu.0),
             memory_bytes: endpoint.quota.memory.map(|memory| memory.0),

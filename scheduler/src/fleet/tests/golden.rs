@@ -421,6 +421,15 @@ fn commands_about_migrations() {
         01010400435f12e5021001010101010101010101010101010101100303030303030303030303030303030300000000451001010101010101010101010101010101010103"#]].assert_eq(&lines.join("\n"));
 }
 
+#[test]
+fn commands_of_feature_level_3() {
+    let command =
+        command(ENDPOINT, CommandBody::SetPlacementLabels { endpoint: ENDPOINT, shown: true });
+    let bytes = encode_command(&command);
+    assert_eq!(decode_command(&bytes).unwrap(), command);
+    expect![""].assert_eq(&hex(&bytes));
+}
+
 /// Long, so only its hash is kept here; `a_snapshot_gives_back_the_fleet` reads it.
 #[test]
 fn snapshot_version_4() {

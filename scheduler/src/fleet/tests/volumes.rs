@@ -296,6 +296,27 @@ fn what_removes_itself_takes_the_volumes_along_that_were_made_for_it() {
 }
 
 #[test]
+fn a_stored_container_that_named_an_anonymous_volume_keeps_it_from_level_3_on() {
+    for (level, state) in [
+        (FeatureLevel::VOLUMES, VolumeState::Removing),
+        (FeatureLevel::NAMED_MOUNTS, VolumeState::Ready),
+    ] {
+        let mut cell = Cell::with_volumes(1);
+        if level > cell.fleet.feature_level() {
+            cell.raise_level(level);
+        }
+        cell.create_volume(NewVolume { anonymous: true, ..new_volume(1, 100) }).unwrap();
+        let name = &volume(&cell, 1).name;
+        let docker_request = format!(r#"{{"HostConfig":{{"Binds":["{name}:/data-1"]}}}}"#);
+        let spec = ContainerSpec { auto_remove: true, docker_request, ..mounting(&[(1, true)]) };
+        cell.create_spec(1, 100, spec);
+        let epoch = cell.run(1, 1);
+        cell.exited(1, 1, epoch, 0);
+        assert_eq!(volume(&cell, 1).state, state);
+    }
+}
+
+#[test]
 fn a_volume_grows_while_it_is_in_use_and_never_shrinks() {
     let mut cell = Cell::with_volumes(1);
     cell.create_volume(new_volume(1, 100)).unwrap();

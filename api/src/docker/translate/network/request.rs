@@ -18,6 +18,10 @@ pub const GIVEN_OPTIONS: [(&str, &str); 2] = [
     ("com.docker.network.bridge.host_binding_ipv4", "0.0.0.0"),
 ];
 
+/// Stored among a network's options, and not shown there: settings without effect that inspect has to repeat.
+pub const ATTACHABLE: &str = "berth.requested.attachable";
+pub const RANGE_GIVEN: &str = "berth.requested.ip-range";
+
 /// One of its own, drawn by the fleet.
 const DRAWN: Subnet6 = Subnet6 { address: Ipv6Addr::UNSPECIFIED, prefix: 64 };
 
@@ -27,6 +31,7 @@ pub struct NetworkRequest {
     pub name: Option<String>,
     pub driver: Option<String>,
     pub internal: Option<bool>,
+    pub attachable: Option<bool>,
     #[serde(rename = "IPAM")]
     pub ipam: Option<Ipam>,
     #[serde(rename = "EnableIPv6")]
@@ -69,7 +74,7 @@ impl NetworkRequest {
         let name = self.name.unwrap_or_default();
         check_name(&name)?;
         check_driver(self.driver.as_deref().unwrap_or_default())?;
-        let options = self.options.unwrap_or_default();
+        let mut options = self.options.unwrap_or_default();
         let (mtu, trust) = read_options(&options)?;
         let configs = self.ipam.unwrap_or_default().config.unwrap_or_default();
         let (configs6, mut configs): (Vec<_>, Vec<_>) =
@@ -81,11 +86,12 @@ impl NetworkRequest {
         }
         // Clients say that they want no IPv6 also where they name a subnet of it.
         let drawn = self.enable_ipv6.unwrap_or(false).then_some(DRAWN);
-        let subnet6 = configs6.into_iter().next().map(read_subnet6).transpose()?.or(drawn);
         let config = configs.pop().unwrap_or_default();
         let subnet = said(config.subnet).map(|text| read_subnet(&text)).transpose()?;
         let range = said(config.ip_range).map(|text| read_subnet(&text)).transpose()?;
         let gateway = said(config.gateway).map(|text| read_address(&text)).transpose()?;
+        let subnet6 = configs6.into_iter().next().map(|config| read_subnet6(config, gateway));
+        let subnet6 = subnet6.transpose()?.or(drawn);
         let reserved = config.auxiliary_addresses.unwrap_or_default().into_iter();
         let reserved = reserved.map(|(name, text)| Ok((name, read_address(&text)?)));
         let reserved = reserved.collect::<Result<BTreeMap<_, _>, Invalid>>()?;
@@ -93,6 +99,12 @@ impl NetworkRequest {
             return Err(Invalid::bad(
                 "a gateway, a range and auxiliary addresses lie in a subnet; name it with --subnet",
             ));
+        }
+        let is_whole = range.is_some() && range == subnet;
+        for (option, is_set) in
+            [(ATTACHABLE, self.attachable == Some(true)), (RANGE_GIVEN, is_whole)]
+        {
+            options.extend(is_set.then(|| (option.to_owned(), String::new())));
         }
         Ok(NewNetwork {
             id,
@@ -198,16 +210,21 @@ fn read_subnet(text: &str) -> Result<Subnet, Invalid> {
 }
 
 /// Nothing but the prefix: the rest of an address is the IPv4 address of the same container.
-fn read_subnet6(config: IpamConfig) -> Result<Subnet6, Invalid> {
+/// The gateway may be given if it follows from the IPv4 `gateway`, as in the output of inspect.
+fn read_subnet6(config: IpamConfig, gateway: Option<Ipv4Addr>) -> Result<Subnet6, Invalid> {
+    let text = config.subnet.unwrap_or_default();
+    let subnet: Subnet6 =
+        text.parse().map_err(|error| Invalid::bad(format!("invalid subnet: {error}")))?;
+    let follows = |text: &String| gateway.is_some_and(|v4| text.parse() == Ok(subnet.of(v4)));
+    let other_gateway = said(config.gateway).filter(|text| !follows(text));
     let reserved = config.auxiliary_addresses.unwrap_or_default();
-    if said(config.ip_range).or(said(config.gateway)).is_some() || !reserved.is_empty() {
+    if said(config.ip_range).or(other_gateway).is_some() || !reserved.is_empty() {
         return Err(Invalid::bad(
             "IPv6 addresses end with the IPv4 address of whoever has them, the gateway's too; name the subnet \
              alone",
         ));
     }
-    let text = config.subnet.unwrap_or_default();
-    text.parse().map_err(|error| Invalid::bad(format!("invalid subnet: {error}")))
+    Ok(subnet)
 }
 
 /// One of IPv4.

@@ -347,6 +347,8 @@ fn about_policies() -> impl Strategy<Value = CommandBody> {
                 }
             }
         ),
+        1 => any::<bool>()
+            .prop_map(|shown| CommandBody::SetPlacementLabels { endpoint: ENDPOINT, shown }),
         3 => (cluster.clone(), admission, any::<bool>(), 0..3_u32, any::<Option<bool>>()).prop_map(
             |(cluster, admission, preemption, reserve, ports)| {
                 let policy = ClusterPolicy {
