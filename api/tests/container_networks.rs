@@ -48,7 +48,7 @@ fn an_operator_makes_one_that_clients_see_join_and_cannot_remove() {
         let web = cell.get("/containers/web/json").await.json();
         let web = &web["NetworkSettings"]["Networks"]["lan"];
         assert_eq!(web["IPAddress"], "10.7.0.129");
-        assert_eq!(web["DriverOpts"], json!({"berth.rate.out": "10000000"}));
+        assert_eq!(web["DriverOpts"], json!({"berth.rate.out": "10M"}));
 
         let removed = http::delete(cell.docker, "/v1.50/networks/lan").await;
         let text = "lan is a network of the building; whoever operates the hosts removes it: berth \

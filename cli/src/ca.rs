@@ -36,7 +36,7 @@ pub enum Verb {
         #[arg(long = "name", value_name = "NAME")]
         names: Vec<String>,
         /// How long it is valid; keep it short for people.
-        #[arg(long, default_value_t = ISSUED_DAYS, value_parser = clap::value_parser!(u32).range(1..=i64::from(ISSUED_DAYS)))]
+        #[arg(long, default_value_t = ISSUED_DAYS, value_parser = parse_validity)]
         days: u32,
         /// Where the files go [default: the directory of the authority].
         #[arg(long, value_name = "DIR")]
@@ -77,6 +77,11 @@ impl RoleName {
             RoleName::Endpoint => Role::Endpoint,
         }
     }
+}
+
+fn parse_validity(text: &str) -> Result<u32, String> {
+    let days = crate::verbs::units::parse_days(text)?;
+    if days <= ISSUED_DAYS { Ok(days) } else { Err(format!("at most {ISSUED_DAYS} days")) }
 }
 
 pub async fn run(verb: Verb) -> Result<()> {

@@ -42,6 +42,22 @@ pub const BOOT_LABEL: &str = "berth.boot";
 /// The machine boots by itself, and shares nothing with others, not even the layout of its kernel.
 pub const COLD_BOOT: &str = "cold";
 
+/// A warning for each `berth.*` label that means nothing on a container. Those below `berth.ha` are checked when
+/// it is created.
+pub fn label_warnings(labels: &BTreeMap<String, String>) -> Vec<String> {
+    // All but the first two are added by inspect, and come back when a client re-creates a container.
+    const KNOWN: [&str; 6] = ["boot", "ha", "host", "cluster", "datastore", "delta-replaced"];
+    let is_known = |name: &str| KNOWN.contains(&name) || name.starts_with("ha.");
+    let is_unknown = |label: &&String| {
+        label.to_ascii_lowercase().starts_with("berth.")
+            && !label.strip_prefix("berth.").is_some_and(is_known)
+    };
+    let warning = |label| {
+        format!("label {label:?} has no effect: berth reads {BOOT_LABEL}, berth.ha and berth.ha.*")
+    };
+    labels.keys().filter(is_unknown).map(warning).collect()
+}
+
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ContainerVm {
     pub id: ContainerId,

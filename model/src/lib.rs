@@ -33,6 +33,7 @@ pub mod meta;
 pub mod migration;
 pub mod mobility;
 pub mod network;
+pub mod notation;
 pub mod reference;
 pub mod registry;
 pub mod rejection;

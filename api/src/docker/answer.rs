@@ -54,7 +54,9 @@ pub fn empty(status: StatusCode) -> Answer {
 
 /// An error as Docker tells it.
 pub fn error(error: &DockerError) -> Answer {
-    let mut answer = json(error.status, &serde_json::json!({"message": error.message}));
+    // Clients print it as it is, and it may quote another user's text.
+    let message = berth_model::notation::escape_lines(&error.message);
+    let mut answer = json(error.status, &serde_json::json!({"message": message}));
     if error.status == StatusCode::TOO_MANY_REQUESTS
         || error.status == StatusCode::SERVICE_UNAVAILABLE
     {

@@ -227,3 +227,20 @@ fn a_stop_returns_when_its_run_has_ended_although_a_restart_brings_another() {
         assert_eq!(cell.get("/containers/slow/json").await.json()["State"]["Status"], "running");
     });
 }
+
+#[test]
+fn a_misspelt_berth_label_is_warned_of() {
+    with_cell(1, |cell| async move {
+        cell.load_busybox().await;
+        for (label, warned) in [
+            ("berth.boot", false),
+            ("berth.host", false),
+            ("berth.bot", true),
+            ("Berth.boot", true),
+        ] {
+            let body = json!({"Image": "busybox", "Cmd": ["true"], "Labels": {label: "cold"}});
+            let made = cell.create("", body).await;
+            assert_eq!((made.status, made.text().contains(label)), (201, warned), "{made:?}");
+        }
+    });
+}

@@ -7,6 +7,7 @@
 //! (`berth config example`).
 //! Does not: read certificates or open sockets; that is the processes' own business.
 
+mod coercion;
 pub mod keeper;
 pub mod listener;
 pub mod node;
@@ -130,8 +131,11 @@ fn load_from<C: Configuration>(
             text.split_once('=').ok_or_else(|| ConfigError::Override(text.clone()))?;
         builder = builder.set_override(key, value).map_err(unreadable)?;
     }
-    let read: C = builder.build().map_err(unreadable)?.try_deserialize().map_err(unreadable)?;
-    read.validate().map_err(|reason| ConfigError::Invalid { path: file.to_owned(), reason })?;
+    let merged = builder.build().map_err(unreadable)?;
+    let invalid = |reason| ConfigError::Invalid { path: file.to_owned(), reason };
+    coercion::check::<C>(&merged.cache).map_err(invalid)?;
+    let read: C = merged.try_deserialize().map_err(unreadable)?;
+    read.validate().map_err(invalid)?;
     Ok(read)
 }
 

@@ -40,7 +40,7 @@ pub struct UpArguments {
     #[arg(long, value_name = "N")]
     pub host_cpus: Option<u32>,
     /// Memory that each host says it has, in MiB [default: its part of this machine's].
-    #[arg(long, value_name = "MIB")]
+    #[arg(long, value_name = "MIB", value_parser = crate::verbs::units::parse_mib)]
     pub host_memory_mib: Option<u64>,
     /// What runs the container VMs; simulated ones run nothing, for trying out the control plane.
     #[arg(long, value_enum, default_value = "qemu")]

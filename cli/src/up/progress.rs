@@ -70,5 +70,5 @@ impl Drop for Progress {
 
 /// One line to stderr, come what may.
 pub fn line(text: &str) {
-    let _gone = writeln!(std::io::stderr(), "{text}");
+    let _gone = writeln!(std::io::stderr(), "{}", berth_model::notation::escape_lines(text));
 }

@@ -28,7 +28,7 @@ pub struct StopArguments {
     #[arg(long, short)]
     signal: Option<String>,
     /// Seconds until SIGKILL [default: the container's own].
-    #[arg(long, short = 't')]
+    #[arg(long, short = 't', value_parser = super::units::parse_seconds::<u32>)]
     grace: Option<u32>,
     /// Answer at once, not only when it has exited.
     #[arg(long)]

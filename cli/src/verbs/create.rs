@@ -82,5 +82,6 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     };
     let created = told(client.create_container_vm(&request, &options).await)
         .context("the container VM was not created")?;
+    super::warnings::print(berth_model::container::label_warnings(&request.labels));
     get::print(&get::CONTAINER_VMS, &created, arguments.connection.output)
 }

@@ -36,11 +36,11 @@ pub struct Cluster {
 #[derive(Clone, Debug, clap::Args)]
 pub struct Set {
     /// How long a host's lease on a datastore lasts without renewal: 5 to 600.
-    #[arg(long, value_name = "SECONDS")]
+    #[arg(long, value_name = "SECONDS", value_parser = crate::verbs::units::parse_seconds::<u32>)]
     lease_seconds: Option<u32>,
     /// After so long a silence of a host whose leases nobody can read, what is at-least-one starts
     /// elsewhere; no less than the lease.
-    #[arg(long, value_name = "SECONDS")]
+    #[arg(long, value_name = "SECONDS", value_parser = crate::verbs::units::parse_seconds::<u32>)]
     unheard_seconds: Option<u32>,
     /// What becomes of container VMs on a host that reaches nobody: leave, shut-down or power-off.
     #[arg(long, value_name = "RESPONSE", value_parser = parse_word::<IsolationResponse>)]
@@ -74,7 +74,7 @@ pub struct Set {
     #[arg(long, value_name = "SIZE", value_parser = parse_bandwidth)]
     migration_bandwidth: Option<Bandwidth>,
     /// A migration that takes longer is given up: 5 to 86400.
-    #[arg(long, value_name = "SECONDS")]
+    #[arg(long, value_name = "SECONDS", value_parser = crate::verbs::units::parse_seconds::<u32>)]
     migration_seconds: Option<u32>,
     /// Whether container VMs are moved to even hosts out: off, advise or automatic.
     #[arg(long, value_name = "MODE", value_parser = parse_word::<BalancingMode>)]
@@ -86,7 +86,7 @@ pub struct Set {
     #[arg(long, value_name = "LEVEL")]
     balancing_threshold: Option<u8>,
     /// An imbalance must last so long before anything moves for it.
-    #[arg(long, value_name = "SECONDS")]
+    #[arg(long, value_name = "SECONDS", value_parser = crate::verbs::units::parse_seconds::<u32>)]
     balancing_hold_seconds: Option<u32>,
     /// How often one container VM is moved for it in an hour: 1 to 60.
     #[arg(long, value_name = "COUNT")]

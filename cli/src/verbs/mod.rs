@@ -34,3 +34,4 @@ pub mod simulate;
 pub mod token;
 pub mod units;
 pub mod volume;
+mod warnings;

@@ -290,6 +290,7 @@ pub async fn endpoint(verb: EndpointVerb) -> Result<()> {
             let answer = connection.client()?.create_endpoint(&request, &OPTIONS).await;
             let view = told(answer).context("the endpoint was not created")?;
             let view = set_docker_settings(&connection, view, defaults).await?;
+            super::warnings::of_endpoint(&view);
             get::print(&get::ENDPOINTS, &view, connection.output)
         }
         EndpointVerb::Set { endpoint, defaults, quota, unlimited, connection } => {
@@ -303,6 +304,7 @@ pub async fn endpoint(verb: EndpointVerb) -> Result<()> {
             let answer = connection.client()?.patch_endpoint(&endpoint, &patch, &OPTIONS).await;
             let view = told(answer).with_context(|| format!("`{endpoint}` was not changed"))?;
             let view = set_docker_settings(&connection, view, defaults).await?;
+            super::warnings::of_endpoint(&view);
             get::print(&get::ENDPOINTS, &view, connection.output)
         }
         EndpointVerb::Delete { endpoint, connection } => {

@@ -1,7 +1,8 @@
 //! What commands print: tables for people, JSON and YAML for programs. A pipe that was closed early, as by
-//! `head`, is no error.
+//! `head`, is no error. Control characters are escaped, because names and labels come from other users.
 
 use anyhow::{Context, Result};
+use berth_model::notation::{escape_line, escape_lines};
 use comfy_table::{ContentArrangement, Table, presets};
 use std::io::{ErrorKind, Write};
 
@@ -14,7 +15,7 @@ pub enum Format {
 }
 
 pub fn text(text: &str) -> Result<()> {
-    let mut out = std::io::stdout().lock();
+    let (text, mut out) = (escape_lines(text), std::io::stdout().lock());
     match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
         Err(error) if error.kind() != ErrorKind::BrokenPipe => {
             Err(error).context("cannot write to standard output")
@@ -53,7 +54,7 @@ pub fn drawn(header: &[&str], rows: Vec<Vec<String>>) -> String {
     let mut table = Table::new();
     table.load_preset(presets::NOTHING).set_content_arrangement(ContentArrangement::Disabled);
     table.set_header(header.iter().map(|name| name.to_uppercase()));
-    table.add_rows(rows);
+    table.add_rows(rows.iter().map(|row| row.iter().map(|cell| escape_line(cell))));
     for column in table.column_iter_mut() {
         column.set_padding((0, 2));
     }
@@ -69,5 +70,11 @@ mod tests {
     fn a_table_has_no_lines_and_no_blanks_at_the_end() {
         let rows = vec![vec!["h1".to_owned(), "connected".to_owned()]];
         assert_eq!(drawn(&["name", "state"], rows), "NAME  STATE\nh1    connected\n");
+    }
+
+    #[test]
+    fn a_cell_is_one_line_without_control_characters() {
+        let rows = vec![vec!["a\nb\x1b[2J".to_owned()]];
+        assert_eq!(drawn(&["name"], rows), "NAME\na\\nb\\u001b[2J\n");
     }
 }

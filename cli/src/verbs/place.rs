@@ -5,7 +5,7 @@ use super::demand::{DemandArguments, parse_label};
 use super::get;
 use super::output::{self, Format};
 use super::refused::told;
-use super::units::parse_bytes;
+use super::units::{parse_bytes, parse_positive_seconds};
 use anyhow::{Context, Result, ensure};
 use berth_client::WriteOptions;
 use berth_client::view::{
@@ -41,10 +41,10 @@ pub struct Arguments {
     #[arg(long)]
     reserve: bool,
     /// How long they are held: 30s, 10m, 2h, 1d [default: until they are released].
-    #[arg(long, value_name = "TIME", value_parser = parse_seconds, requires = "reserve")]
+    #[arg(long, value_name = "TIME", value_parser = parse_positive_seconds, requires = "reserve")]
     hold: Option<u64>,
     /// Wait so long for room: 30s, 5m.
-    #[arg(long, value_name = "TIME", value_parser = parse_seconds)]
+    #[arg(long, value_name = "TIME", value_parser = parse_positive_seconds)]
     wait: Option<u64>,
     /// Tell the reasons of so many hosts.
     #[arg(long, value_name = "HOSTS", default_value_t = 16)]
@@ -72,7 +72,7 @@ pub struct ExtendArguments {
     /// Id of the reservation.
     reservation: String,
     /// How long from now: 10m, 2h [default: until it is released].
-    #[arg(long, value_name = "TIME", value_parser = parse_seconds)]
+    #[arg(long, value_name = "TIME", value_parser = parse_positive_seconds)]
     hold: Option<u64>,
     #[command(flatten)]
     connection: Connection,
@@ -88,21 +88,6 @@ fn parse_disk(text: &str) -> Result<DiskRequest, String> {
     };
     let size_bytes = parse_bytes(size)?;
     Ok(DiskRequest { name: name.to_owned(), size_bytes, datastore, ..DiskRequest::default() })
-}
-
-/// A time in whole seconds: `90`, `30s`, `10m`, `2h`, `1d`.
-pub fn parse_seconds(text: &str) -> Result<u64, String> {
-    let wrong = || format!("`{text}` is not a time; write it as 30s, 10m, 2h or 1d");
-    let digits = text.trim_end_matches(['s', 'm', 'h', 'd']);
-    let factor = match &text[digits.len()..] {
-        "" | "s" => 1,
-        "m" => 60,
-        "h" => 3600,
-        "d" => 86_400,
-        _ => return Err(wrong()),
-    };
-    let seconds = digits.parse::<u64>().ok().and_then(|count| count.checked_mul(factor));
-    seconds.filter(|seconds| *seconds > 0).ok_or_else(wrong)
 }
 
 pub async fn run(arguments: Arguments) -> Result<()> {
@@ -199,18 +184,6 @@ pub async fn extend(arguments: ExtendArguments) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn times_are_read_in_the_units_that_people_use() {
-        assert_eq!(parse_seconds("90"), Ok(90));
-        assert_eq!(parse_seconds("30s"), Ok(30));
-        assert_eq!(parse_seconds("10m"), Ok(600));
-        assert_eq!(parse_seconds("2h"), Ok(7200));
-        assert_eq!(parse_seconds("1d"), Ok(86_400));
-        for text in ["", "m", "0s", "1w", "1hm", "-1", "99999999999999999999"] {
-            assert!(parse_seconds(text).is_err(), "{text}");
-        }
-    }
 
     #[test]
     fn a_disk_may_name_its_datastore() {

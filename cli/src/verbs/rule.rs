@@ -2,10 +2,10 @@
 
 use super::connection::Connection;
 use super::refused::told;
-use super::{demand, get, output, selector};
+use super::{demand, get, output, selector, warnings};
 use anyhow::{Context, Result};
 use berth_client::WriteOptions;
-use berth_client::view::{RuleKindView, RulePut, RuleRequest, TermView};
+use berth_client::view::{RuleKindView, RulePut, RuleRequest};
 
 /// Change placement rules; `berth get rules` shows them.
 #[derive(Clone, Debug, clap::Subcommand)]
@@ -58,10 +58,10 @@ pub struct Delete {
 
 #[derive(Clone, Debug, clap::Args)]
 struct Terms {
-    /// Which container VMs, by label: app=web, app=web,api, app!=web, app, !app. All must hold;
+    /// Which container VMs, by label: app=web, app=web,api, app!=web, app, !app, or as in kubectl. All must hold;
     /// may be given several times [default: all].
     #[arg(long, short, value_name = "TERM", value_parser = selector::parse)]
-    select: Vec<TermView>,
+    select: Vec<selector::Terms>,
     /// Within each set of those that have one value of this label.
     #[arg(long, value_name = "LABEL")]
     each: Option<String>,
@@ -94,13 +94,13 @@ enum Kind {
     Near {
         scope: String,
         #[arg(long, value_name = "TERM", required = true, value_parser = selector::parse)]
-        with: Vec<TermView>,
+        with: Vec<selector::Terms>,
     },
     /// Where none of those is placed.
     Away {
         scope: String,
         #[arg(long, value_name = "TERM", required = true, value_parser = selector::parse)]
-        from: Vec<TermView>,
+        from: Vec<selector::Terms>,
     },
     /// Only on these hosts, or with --not only on others.
     Hosts {
@@ -108,7 +108,7 @@ enum Kind {
         #[arg(long)]
         cluster: Vec<String>,
         #[arg(long, value_name = "TERM", value_parser = selector::parse)]
-        label: Vec<TermView>,
+        label: Vec<selector::Terms>,
         #[arg(long)]
         not: bool,
     },
@@ -118,7 +118,7 @@ enum Kind {
         #[arg(long)]
         class: Option<String>,
         #[arg(long, value_name = "TERM", value_parser = selector::parse)]
-        label: Vec<TermView>,
+        label: Vec<selector::Terms>,
         #[arg(long)]
         not: bool,
     },
@@ -131,13 +131,20 @@ impl Kind {
             Kind::Apart { scope, unless_same } => RuleKindView::Apart { scope, unless_same },
             Kind::AtMost { scope, count } => RuleKindView::AtMost { scope, count },
             Kind::Spread { scope, max_skew } => RuleKindView::Spread { scope, max_skew },
-            Kind::Near { scope, with } => RuleKindView::Near { scope, with },
-            Kind::Away { scope, from } => RuleKindView::Away { scope, from },
-            Kind::Hosts { names, cluster, label, not } => {
-                RuleKindView::Hosts { names, clusters: cluster, labels: label, not }
+            Kind::Near { scope, with } => {
+                RuleKindView::Near { scope, with: selector::joined(with) }
             }
+            Kind::Away { scope, from } => {
+                RuleKindView::Away { scope, from: selector::joined(from) }
+            }
+            Kind::Hosts { names, cluster, label, not } => RuleKindView::Hosts {
+                names,
+                clusters: cluster,
+                labels: selector::joined(label),
+                not,
+            },
             Kind::Datastores { names, class, label, not } => {
-                RuleKindView::Datastores { names, class, labels: label, not }
+                RuleKindView::Datastores { names, class, labels: selector::joined(label), not }
             }
         }
     }
@@ -151,24 +158,28 @@ pub async fn run(verb: Verb) -> Result<()> {
                 name,
                 endpoint,
                 labels: label.into_iter().collect(),
-                select: terms.select,
+                select: selector::joined(terms.select),
                 each: terms.each,
                 weight: terms.weight,
                 rule: kind.view(),
             };
-            let answer = connection.client()?.create_rule(&request, &options).await;
+            let client = connection.client()?;
+            let answer = client.create_rule(&request, &options).await;
             let view = told(answer).context("the rule was not created")?;
+            warnings::of_rule(&client, &request.rule).await;
             get::print(&get::RULES, &view, connection.output)
         }
         Verb::Replace(Replace { rule, terms, connection, kind }) => {
             let request = RulePut {
-                select: terms.select,
+                select: selector::joined(terms.select),
                 each: terms.each,
                 weight: terms.weight,
                 rule: kind.view(),
             };
-            let answer = connection.client()?.replace_rule(&rule, &request, &options).await;
+            let client = connection.client()?;
+            let answer = client.replace_rule(&rule, &request, &options).await;
             let view = told(answer).with_context(|| format!("`{rule}` was not replaced"))?;
+            warnings::of_rule(&client, &request.rule).await;
             get::print(&get::RULES, &view, connection.output)
         }
         Verb::Delete(Delete { rule, connection }) => {

@@ -1,28 +1,101 @@
-//! Terms on labels, as people write them.
+//! Label selectors on the command line.
 //!
 //! `app=web` has the value, `app=web,api` one of them, `app!=web` another or none, `app` is there,
-//! `!app` is not.
+//! `!app` is not. kubectl's forms are read too: `app==web`, `app=web,tier=db`, `app in (web, api)` and
+//! `app notin (web)`. A value in double quotes is taken literally.
 
 use berth_client::view::TermView;
 
-pub fn parse(text: &str) -> Result<TermView, String> {
-    let wrong =
-        || format!("`{text}` is not a term; write app=web, app=web,api, app!=web, app or !app");
-    let values = |list: &str| -> Vec<String> { list.split(',').map(str::to_owned).collect() };
-    let label = |name: &str| match name.is_empty() || name.contains(['!', '=', ',']) {
-        true => Err(wrong()),
-        false => Ok(name.to_owned()),
-    };
-    if let Some((name, list)) = text.split_once("!=") {
-        return Ok(TermView::NotIn { label: label(name)?, values: values(list) });
+/// The terms of one argument.
+#[derive(Clone, Debug)]
+pub struct Terms(Vec<TermView>);
+
+pub fn joined(arguments: Vec<Terms>) -> Vec<TermView> {
+    arguments.into_iter().flat_map(|terms| terms.0).collect()
+}
+
+pub fn parse(text: &str) -> Result<Terms, String> {
+    read(text).map(Terms).ok_or_else(|| {
+        format!(
+            "`{text}` is not a selector; write app=web, app=web,api, app!=web, app or !app, with commas \
+             between terms and double quotes around an unusual value"
+        )
+    })
+}
+
+fn read(text: &str) -> Option<Vec<TermView>> {
+    let mut terms = Vec::new();
+    // After `app=web`, a plain word is a further value.
+    let mut takes_values = false;
+    for part in split(text)? {
+        let is_plain =
+            part.starts_with('"') || !part.contains(['=', '(']) && !part.starts_with('!');
+        match terms.last_mut() {
+            Some(TermView::In { values, .. } | TermView::NotIn { values, .. })
+                if takes_values && is_plain =>
+            {
+                values.push(value(part).filter(|_| !part.is_empty())?);
+            }
+            _ => {
+                terms.push(term(part)?);
+                takes_values = part.contains('=');
+            }
+        }
     }
-    if let Some((name, list)) = text.split_once('=') {
-        return Ok(TermView::In { label: label(name)?, values: values(list) });
+    Some(terms)
+}
+
+/// At the commas outside parentheses and quotes, with each part trimmed.
+fn split(text: &str) -> Option<Vec<&str>> {
+    let (mut depth, mut quoted) = (0, false);
+    let parts = text.split(|c| {
+        match c {
+            '"' => quoted = !quoted,
+            '(' if !quoted => depth += 1,
+            ')' if !quoted => depth -= 1,
+            _ => {}
+        }
+        c == ',' && depth == 0 && !quoted
+    });
+    let parts: Vec<&str> = parts.map(str::trim).collect();
+    (depth == 0 && !quoted).then_some(parts)
+}
+
+fn term(text: &str) -> Option<TermView> {
+    let end = text.find(|c: char| c.is_whitespace() || "=!".contains(c)).unwrap_or(text.len());
+    let (name, rest) = (&text[..end], text[end..].trim_start());
+    if name.is_empty() {
+        return Some(TermView::Absent { label: label(rest.strip_prefix('!')?.trim_start())? });
     }
-    match text.strip_prefix('!') {
-        Some(name) => Ok(TermView::Absent { label: label(name)? }),
-        None => Ok(TermView::Exists { label: label(text)? }),
+    let label = label(name)?;
+    let list =
+        |word: &str| rest.strip_prefix(word)?.trim_start().strip_prefix('(')?.strip_suffix(')');
+    let values = |list: &str| split(list)?.into_iter().map(value).collect::<Option<Vec<_>>>();
+    if let Some(one) = rest.strip_prefix("==").or_else(|| rest.strip_prefix('=')) {
+        Some(TermView::In { label, values: vec![value(one.trim_start())?] })
+    } else if let Some(one) = rest.strip_prefix("!=") {
+        Some(TermView::NotIn { label, values: vec![value(one.trim_start())?] })
+    } else if let Some(list) = list("in") {
+        Some(TermView::In { label, values: values(list)? })
+    } else if let Some(list) = list("notin") {
+        Some(TermView::NotIn { label, values: values(list)? })
+    } else {
+        rest.is_empty().then_some(TermView::Exists { label })
     }
+}
+
+fn label(name: &str) -> Option<String> {
+    let is_odd = |c: char| c.is_whitespace() || "=!<>~()\"".contains(c);
+    (!name.is_empty() && !name.contains(is_odd)).then(|| name.to_owned())
+}
+
+/// Refuses what is more likely another syntax than a value: `~web`, `(web,api)`, `web tier=db`.
+fn value(text: &str) -> Option<String> {
+    if let Some(quoted) = text.strip_prefix('"') {
+        return quoted.strip_suffix('"').filter(|inner| !inner.contains('"')).map(str::to_owned);
+    }
+    let joins_terms = text.contains('=') && text.contains([' ', '\t', ';', '&', '|']);
+    (!text.starts_with(['=', '~', '(', '\'']) && !joins_terms).then(|| text.to_owned())
 }
 
 /// The same way back.
@@ -40,13 +113,61 @@ pub fn written(terms: &[TermView]) -> String {
 mod tests {
     use super::*;
 
+    fn check(text: &str) -> String {
+        parse(text).map_or("refused".to_owned(), |terms| written(&terms.0))
+    }
+
     #[test]
     fn a_term_reads_as_it_is_written() {
-        for text in ["app=web", "app=web,api", "app!=web", "app", "!app"] {
-            assert_eq!(written(&[parse(text).unwrap()]), text);
+        for text in
+            ["app=web", "app=web,api", "app!=web", "app", "!app", "app=", "key=a=b", "a=b c"]
+        {
+            assert_eq!(check(text), text);
         }
-        for text in ["", "!", "=web", "!=web", "a,b", "!a=b"] {
-            assert!(parse(text).is_err(), "{text}");
+    }
+
+    #[test]
+    fn kubectl_s_forms_are_read_as_kubectl_reads_them() {
+        for (text, meant) in [
+            ("app==web", "app=web"),
+            (" app = web ", "app=web"),
+            ("app=web, api", "app=web,api"),
+            ("app=web,tier=db", "app=web tier=db"),
+            ("app=web,api,tier!=db,!canary", "app=web,api tier!=db !canary"),
+            ("app in (web, api),tier", "app=web,api tier"),
+            ("app=web,tier notin (db)", "app=web tier!=db"),
+            ("app,tier", "app tier"),
+            (r#"app="web""#, "app=web"),
+        ] {
+            assert_eq!(check(text), meant, "{text}");
+        }
+        let quoted = TermView::In { label: "a".to_owned(), values: vec!["b, c=d".to_owned()] };
+        assert_eq!(parse(r#"a="b, c=d""#).unwrap().0, [quoted]);
+    }
+
+    #[test]
+    fn other_syntaxes_are_refused() {
+        for text in [
+            "",
+            "!",
+            "=web",
+            "!=web",
+            "!a=b",
+            "app===web",
+            "app=~web",
+            "app!~web",
+            "app=web,",
+            "app>1",
+            "app=web tier=db",
+            "app=web;tier=db",
+            "app=web&&tier=db",
+            "app in web",
+            "app in (web",
+            "app=(web,api)",
+            "app=\"web",
+            "app='web'",
+        ] {
+            assert_eq!(check(text), "refused", "{text}");
         }
     }
 }

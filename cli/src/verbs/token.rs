@@ -3,9 +3,9 @@
 use super::connection::Connection;
 use super::output::{self, Format};
 use super::pages;
-use super::place::parse_seconds;
 use super::refused::told;
 use super::units;
+use super::units::parse_positive_seconds;
 use anyhow::{Context, Result, bail, ensure};
 use berth_client::view::{GrantView, TokenRequest, TokenView};
 use berth_model::{Access, HostId};
@@ -53,7 +53,7 @@ pub struct Create {
     #[arg(long, requires = "join", value_parser = clap::value_parser!(u64).range(1..))]
     replica: Option<u64>,
     /// How long it lasts: 10m, 2h, 30d [default: one hour to join, else until it is revoked].
-    #[arg(long, value_name = "TIME", value_parser = parse_seconds)]
+    #[arg(long, value_name = "TIME", value_parser = parse_positive_seconds)]
     expires: Option<u64>,
     #[command(flatten)]
     connection: Connection,

@@ -2,27 +2,64 @@
 
 use berth_client::view::ResourcesView;
 use berth_model::host::Accelerator;
-use berth_model::{Bytes, MilliCpus};
+use berth_model::{Bytes, MilliCpus, notation};
 use chrono::{DateTime, SecondsFormat};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use std::time::Duration;
 
 /// A size for a flag: `512m`, `2g`, `1.5GiB`, `100000`; a bare number is bytes.
 pub fn parse_bytes(text: &str) -> Result<u64, String> {
-    let wrong = || format!("`{text}` is not a size; write it as 512m, 2g or 1.5GiB");
-    let digits = text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len());
-    let (number, unit) = text.split_at(digits);
-    let shift = match unit.to_ascii_lowercase().trim_end_matches("ib").trim_end_matches('b') {
-        "" => 0,
-        "k" => 10,
-        "m" => 20,
-        "g" => 30,
-        "t" => 40,
-        _ => return Err(wrong()),
-    };
-    let thousandths = parse_thousandths(number).ok_or_else(wrong)?;
-    let bytes = (u128::from(thousandths) << shift) / 1000;
-    u64::try_from(bytes).map_err(|_| wrong())
+    let size = notation::size(text, Bytes(1)).map(|size| size.0);
+    size.ok_or_else(|| format!("`{text}` is not a size; write it as 512m, 2g or 1.5GiB"))
+}
+
+/// A size for a flag that counts MiB, as a bare number does.
+pub fn parse_mib(text: &str) -> Result<u64, String> {
+    let size = notation::size(text, Bytes::mib(1)).map(Bytes::as_mib);
+    size.ok_or_else(|| format!("`{text}` is not a size; write it as 512 (MiB) or 2g"))
+}
+
+/// A duration for a flag that counts seconds, as a bare number does.
+pub fn parse_seconds<T: TryFrom<u64>>(text: &str) -> Result<T, String> {
+    parse_time(text, Duration::from_secs(1), Duration::from_secs(1), "seconds")
+}
+
+/// A duration for a flag that counts minutes. A bare number is seconds.
+pub fn parse_minutes(text: &str) -> Result<u32, String> {
+    parse_time(text, Duration::from_secs(1), Duration::from_secs(60), "minutes").and_then(positive)
+}
+
+/// A duration for a flag that counts days, as a bare number does.
+pub fn parse_days(text: &str) -> Result<u32, String> {
+    let day = Duration::from_secs(86_400);
+    parse_time(text, day, day, "days").and_then(positive)
+}
+
+pub fn parse_positive_seconds(text: &str) -> Result<u64, String> {
+    parse_seconds(text).and_then(positive)
+}
+
+fn positive<T: Default + PartialEq>(count: T) -> Result<T, String> {
+    if count == T::default() {
+        Err("the time must be more than zero".to_owned())
+    } else {
+        Ok(count)
+    }
+}
+
+fn parse_time<T: TryFrom<u64>>(
+    text: &str,
+    bare: Duration,
+    unit: Duration,
+    units: &str,
+) -> Result<T, String> {
+    let time = notation::duration(text, bare)
+        .ok_or_else(|| format!("`{text}` is not a time; write it as 30s, 10m, 1h30m or 1d"))?;
+    if !time.as_nanos().is_multiple_of(unit.as_nanos()) {
+        return Err(format!("`{text}` is not a whole number of {units}"));
+    }
+    T::try_from(time.as_secs() / unit.as_secs()).map_err(|_| format!("`{text}` is too long"))
 }
 
 /// CPUs for a flag, as thousandths: `2`, `0.5`.
@@ -112,9 +149,23 @@ mod tests {
         ] {
             assert_eq!(parse_bytes(text), Ok(bytes), "{text}");
         }
-        for text in ["", "m", "-1", "1.2345g", "1x", "1..2", "99999999999t", "1 g"] {
+        for text in ["", "m", "-1", "1x", "1..2", "99999999999t"] {
             assert!(parse_bytes(text).is_err(), "{text}");
         }
+    }
+
+    #[test]
+    fn a_bare_number_keeps_the_unit_of_its_flag() {
+        for (text, minutes) in [("5m", 5), ("1h30m", 90), ("1d", 1440), ("120", 2)] {
+            assert_eq!(parse_minutes(text), Ok(minutes), "{text}");
+        }
+        for text in ["90s", "0m", "", "99999999999d"] {
+            assert!(parse_minutes(text).is_err(), "{text}");
+        }
+        assert_eq!(["90", "1m30s", "0"].map(parse_seconds::<u32>), [90, 90, 0].map(Ok));
+        assert!(parse_seconds::<u32>("1.5s").is_err() && parse_positive_seconds("0").is_err());
+        assert_eq!(["14", "2w"].map(parse_days), [14, 14].map(Ok));
+        assert_eq!(["2048", "2 GiB"].map(parse_mib), [2048, 2048].map(Ok));
     }
 
     #[test]

@@ -1,24 +1,36 @@
 //! Rows of a csv file by the names of their columns.
 //!
-//! Promises: gzip is told by its first bytes, not by the file's name; every value that cannot be
-//! read is an error with file, line and column. Does not: keep the file in memory.
+//! Promises: gzip and UTF-16 are told by their first bytes, not by the file's name. The header is the first line
+//! that has all wanted columns, with commas, semicolons or tabs between them; lines above it and empty rows are
+//! skipped. Every value that cannot be read is an error with file, line and column. Does not: keep a UTF-8 file in
+//! memory.
 
 use super::TraceError;
 use berth_model::Bytes;
-use csv::{Reader, StringRecord};
+use csv::{ByteRecord, Reader, StringRecord};
 use flate2::bufread::MultiGzDecoder;
 use std::fs::File;
-use std::io::{BufRead, BufReader, Read};
+use std::io::{BufRead, BufReader, Cursor, Read};
 use std::path::{Path, PathBuf};
-use std::str::FromStr;
 
 const GZIP: [u8; 2] = [0x1f, 0x8b];
+const DELIMITERS: [u8; 3] = *b",;\t";
+/// The header must be within so many bytes of the start.
+const HEAD_BYTES: u64 = 64 << 10;
 /// More than any machine has; below what a float holds exactly in bytes.
 const GIB_MAX: f64 = 1e6;
 
 pub struct Table {
     path: PathBuf,
     reader: Reader<Box<dyn Read>>,
+    header: Header,
+}
+
+struct Header {
+    delimiter: u8,
+    /// Its number among the file's rows, from 0.
+    row: usize,
+    width: usize,
     columns: Vec<Column>,
 }
 
@@ -31,7 +43,7 @@ struct Column {
 /// One row; values are asked for by the position of their column's name in [`Table::open`].
 pub struct Row<'a> {
     path: &'a Path,
-    columns: &'a [Column],
+    header: &'a Header,
     record: &'a StringRecord,
     line: u64,
 }
@@ -39,70 +51,128 @@ pub struct Row<'a> {
 impl Table {
     /// `names`: the columns that are wanted, each of which must be there.
     pub fn open(path: &Path, names: &[&'static str]) -> Result<Table, TraceError> {
-        let file = File::open(path).and_then(unpacked);
-        let file = file.map_err(|source| TraceError::Open { path: path.to_owned(), source })?;
-        let mut reader = csv::ReaderBuilder::new().trim(csv::Trim::All).from_reader(file);
-        let header = reader.headers().map_err(|error| trouble(path, &error))?;
-        let column = |name: &&'static str| {
-            let position = header.iter().position(|found| found == *name);
-            position.map(|position| Column { name, position }).ok_or_else(|| {
-                let found = header.iter().collect::<Vec<_>>().join(", ");
-                TraceError::NoColumn { path: path.to_owned(), column: name, found }
-            })
-        };
-        let columns = names.iter().map(column).collect::<Result<_, _>>()?;
-        Ok(Table { path: path.to_owned(), reader, columns })
+        let unreadable = |source| TraceError::Open { path: path.to_owned(), source };
+        let mut file = File::open(path).and_then(unpacked).map_err(unreadable)?;
+        let mut head = Vec::new();
+        file.by_ref().take(HEAD_BYTES).read_to_end(&mut head).map_err(unreadable)?;
+        let header = find_header(path, &head, names)?;
+        let whole: Box<dyn Read> = Box::new(Cursor::new(head).chain(file));
+        Ok(Table { path: path.to_owned(), reader: reader(header.delimiter, whole), header })
     }
 
     /// What `read` makes of each row, of which there must be one.
     pub fn rows<T>(
-        mut self,
+        self,
         mut read: impl FnMut(Row<'_>) -> Result<T, TraceError>,
     ) -> Result<Vec<T>, TraceError> {
+        let Table { path, reader, header } = self;
         let mut rows = Vec::new();
-        let mut record = StringRecord::new();
-        loop {
-            let more = self.reader.read_record(&mut record);
-            if !more.map_err(|error| trouble(&self.path, &error))? {
-                break;
-            }
+        for record in reader.into_byte_records().skip(header.row + 1) {
+            let record = record.map_err(|error| trouble(&path, &error))?;
             let line = record.position().map_or(0, csv::Position::line);
-            let (path, columns) = (self.path.as_path(), self.columns.as_slice());
-            rows.push(read(Row { path, columns, record: &record, line })?);
+            let width = width(&record);
+            if width == 0 {
+                continue;
+            }
+            if width > header.width || record.len() < header.width {
+                let trouble =
+                    format!("it has {} fields, and the header {}", record.len(), header.width);
+                return Err(TraceError::Line { path, line, trouble });
+            }
+            let record = StringRecord::from_byte_record_lossy(record);
+            rows.push(read(Row { path: &path, header: &header, record: &record, line })?);
         }
         if rows.is_empty() {
-            return Err(TraceError::Empty { path: self.path });
+            return Err(TraceError::Empty { path });
         }
         Ok(rows)
     }
 }
 
+fn reader<R: Read>(delimiter: u8, input: R) -> Reader<R> {
+    let mut builder = csv::ReaderBuilder::new();
+    builder
+        .delimiter(delimiter)
+        .has_headers(false)
+        .flexible(true)
+        .trim(csv::Trim::All)
+        .from_reader(input)
+}
+
+/// Without the empty fields at its end.
+fn width(record: &ByteRecord) -> usize {
+    record.len() - record.iter().rev().take_while(|field| field.is_empty()).count()
+}
+
+/// Names match whatever their case, and with spaces for underscores. The error is about the closest row.
+fn find_header(path: &Path, head: &[u8], names: &[&'static str]) -> Result<Header, TraceError> {
+    let plain = |name: &str| name.to_lowercase().replace([' ', '-'], "_");
+    let mut closest: Option<(usize, &str, String)> = None;
+    for delimiter in DELIMITERS {
+        for (row, record) in reader(delimiter, head).into_byte_records().flatten().enumerate() {
+            let width = width(&record);
+            let record = StringRecord::from_byte_record_lossy(record);
+            let column = |name: &&'static str| {
+                let position = record.iter().position(|found| plain(found) == plain(name))?;
+                Some(Column { name, position })
+            };
+            let columns: Vec<Column> = names.iter().filter_map(column).collect();
+            let Some(missing) = names.iter().find(|name| column(name).is_none()) else {
+                return Ok(Header { delimiter, row, width, columns });
+            };
+            if closest.as_ref().is_none_or(|(count, ..)| columns.len() > *count) {
+                closest =
+                    Some((columns.len(), *missing, record.iter().collect::<Vec<_>>().join(", ")));
+            }
+        }
+    }
+    let path = path.to_owned();
+    Err(match closest {
+        Some((_, column, found)) => TraceError::NoColumn { path, column, found },
+        None => TraceError::Empty { path },
+    })
+}
+
 impl Row<'_> {
     pub fn text(&self, column: usize) -> &str {
-        // The reader refuses rows of another length than the header's.
-        self.columns.get(column).and_then(|at| self.record.get(at.position)).unwrap_or_default()
+        // Rows that are shorter than the header were refused.
+        let at = self.header.columns.get(column);
+        at.and_then(|at| self.record.get(at.position)).unwrap_or_default()
     }
 
-    pub fn number<T: FromStr>(&self, column: usize) -> Result<T, TraceError> {
-        self.text(column).parse().map_err(|_| self.not(column, "a whole number in range"))
+    /// A whole number, also as a spreadsheet writes it: `12.0`, `1.2E+3`.
+    pub fn number<T: TryFrom<u64>>(&self, column: usize) -> Result<T, TraceError> {
+        let is_whole = |number: &f64| number.fract() == 0.0 && (0.0..1e15).contains(number);
+        // `12.000` may be twelve thousand.
+        let is_grouped = self.text(column).ends_with(".000");
+        let decimal = || self.decimal(column).filter(|it| is_whole(it) && !is_grouped);
+        let whole =
+            self.text(column).parse().ok().or_else(|| decimal().map(|number| number as u64));
+        let whole = whole.and_then(|whole| T::try_from(whole).ok());
+        whole.ok_or_else(|| {
+            self.not(column, "a whole number in range, without thousands separators")
+        })
+    }
+
+    /// A comma is a decimal point where it does not separate fields, unless three digits follow it.
+    fn decimal(&self, column: usize) -> Option<f64> {
+        match self.text(column).split_once(',') {
+            None => self.text(column).parse().ok(),
+            Some((_, fraction)) if self.header.delimiter == b',' || fraction.len() == 3 => None,
+            Some((whole, fraction)) => format!("{whole}.{fraction}").parse().ok(),
+        }
     }
 
     /// GiB, which may have decimals.
     pub fn gib(&self, column: usize) -> Result<Bytes, TraceError> {
-        let amount: Option<f64> = self.text(column).parse().ok();
-        let amount = amount.filter(|amount| (0.0..=GIB_MAX).contains(amount));
+        let amount = self.decimal(column).filter(|amount| (0.0..=GIB_MAX).contains(amount));
         let amount = amount.ok_or_else(|| self.not(column, "an amount of GiB up to a million"))?;
         Ok(Bytes((amount * (1_u64 << 30) as f64).round() as u64))
     }
 
-    /// A number that may be written with decimals, or may be missing.
+    /// A whole number that may be missing.
     pub fn label(&self, column: usize) -> Result<Option<u64>, TraceError> {
-        let text = self.text(column);
-        if text.is_empty() {
-            return Ok(None);
-        }
-        let whole = text.strip_suffix(".0").unwrap_or(text);
-        whole.parse().map(Some).map_err(|_| self.not(column, "a whole number or nothing"))
+        (!self.text(column).is_empty()).then(|| self.number(column)).transpose()
     }
 
     /// The error that says what the value should have been.
@@ -110,7 +180,7 @@ impl Row<'_> {
         TraceError::Value {
             path: self.path.to_owned(),
             line: self.line,
-            column: self.columns.get(column).map_or("?", |column| column.name),
+            column: self.header.columns.get(column).map_or("?", |column| column.name),
             value: self.text(column).chars().take(40).collect(),
             wanted,
         }
@@ -120,7 +190,17 @@ impl Row<'_> {
 fn unpacked(file: File) -> std::io::Result<Box<dyn Read>> {
     let mut file = BufReader::new(file);
     let packed = file.fill_buf()?.starts_with(&GZIP);
-    Ok(if packed { Box::new(BufReader::new(MultiGzDecoder::new(file))) } else { Box::new(file) })
+    let mut file: Box<dyn BufRead> =
+        if packed { Box::new(BufReader::new(MultiGzDecoder::new(file))) } else { Box::new(file) };
+    let unit = match file.fill_buf()? {
+        [0xff, 0xfe, ..] => u16::from_le_bytes,
+        [0xfe, 0xff, ..] => u16::from_be_bytes,
+        _ => return Ok(Box::new(file)),
+    };
+    let mut bytes = Vec::new();
+    file.read_to_end(&mut bytes)?;
+    let units: Vec<u16> = bytes.chunks_exact(2).map(|pair| unit([pair[0], pair[1]])).collect();
+    Ok(Box::new(Cursor::new(String::from_utf16_lossy(&units))))
 }
 
 fn trouble(path: &Path, error: &csv::Error) -> TraceError {
@@ -133,9 +213,11 @@ mod tests {
     use super::*;
     use std::io::Write;
 
-    fn check(text: &str) -> Result<Vec<(u32, Bytes, Option<u64>)>, TraceError> {
+    fn check(
+        text: &(impl AsRef<[u8]> + ?Sized),
+    ) -> Result<Vec<(u32, Bytes, Option<u64>)>, TraceError> {
         let mut file = tempfile::NamedTempFile::new().unwrap();
-        file.write_all(text.as_bytes()).unwrap();
+        file.write_all(text.as_ref()).unwrap();
         let table = Table::open(file.path(), &["cpu", "ram", "group"])?;
         table.rows(|row| Ok((row.number(0)?, row.gib(1)?, row.label(2)?)))
     }
@@ -144,6 +226,28 @@ mod tests {
     fn columns_are_found_by_name_in_any_order() {
         let rows = check("ram,x,cpu,group\n1.5,?,2,7.0\n0.75,?,1,\n").unwrap();
         assert_eq!(rows, [(2, Bytes::mib(1536), Some(7)), (1, Bytes::mib(768), None)]);
+    }
+
+    #[test]
+    fn files_as_spreadsheets_save_them_give_the_same_rows() {
+        let utf16 = "\u{feff}cpu\tram\tgroup\r\n2\t1.5\t7\r\n".encode_utf16();
+        for file in [
+            utf16.flat_map(u16::to_le_bytes).collect(),
+            b"\xef\xbb\xbfCPU, Ram ,group,\r2.0,1.5E+0,7,\r".to_vec(),
+            b"sep=;\ncpu;ram;group;note\n2;1,5;7,0;caf\xe9\n;;;\n".to_vec(),
+            b"Export of May\n\ncpu,ram,group\n  \n2,1.5,7".to_vec(),
+        ] {
+            assert_eq!(check(&file).unwrap(), [(2, Bytes::mib(1536), Some(7))]);
+        }
+    }
+
+    #[test]
+    fn an_ambiguous_number_is_refused() {
+        for row in ["1.000;1;", "1,000;1;", "1.5;1;", "1;1,024;"] {
+            let outcome = check(&format!("cpu;ram;group\n{row}\n"));
+            assert!(matches!(outcome, Err(TraceError::Value { .. })), "{row}");
+        }
+        assert!(matches!(check("cpu,ram,group\n1,1,5,7\n"), Err(TraceError::Line { .. })));
     }
 
     #[test]

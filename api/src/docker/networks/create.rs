@@ -31,9 +31,17 @@ pub async fn create(mut call: Call) -> Result<Answer, DockerError> {
         // Else it could take the addresses that `bridge` is to have.
         attaching::make_default(&call, &view).await?;
     }
+    let unknown: Vec<&String> = new.labels.keys().filter(|it| it.starts_with("berth.")).collect();
+    let warning = if unknown.is_empty() {
+        String::new()
+    } else {
+        format!(
+            "labels {unknown:?} have no effect on a network; berth's settings are options (--opt)"
+        )
+    };
     match call.submit(view.endpoint, CommandBody::CreateNetwork(Box::new(new))).await {
         Ok(_) => {
-            let shown = json!({"Id": id.to_string(), "Warning": ""});
+            let shown = json!({"Id": id.to_string(), "Warning": warning});
             Ok(answer::json(StatusCode::CREATED, &shown))
         }
         Err(SubmitError::Rejected(Rejection::NameTaken { .. })) => {

@@ -6,7 +6,7 @@ use super::request::{CreateRequest, HostConfig};
 use super::{Invalid, ports};
 use berth_model::container::NetworkMode;
 use berth_model::network::{DEFAULT_NETWORK, Linked, Nic, mac_of};
-use berth_model::{ContainerId, ContainerVm, NetworkId, Rates, VmState};
+use berth_model::{ContainerId, ContainerVm, NetworkId, Rates, VmState, notation};
 use bollard_stubs::models::{EndpointIpamConfig, EndpointSettings, NetworkSettings};
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -116,16 +116,7 @@ pub fn rates(options: &BTreeMap<String, String>) -> Result<Rates, Invalid> {
 
 /// `10M`, in powers of 1,000 as rates are. Case does not matter: the docker CLI lowercases `--network`.
 fn read_rate(text: &str) -> Option<u64> {
-    let text = &*text.to_ascii_lowercase();
-    let (digits, unit) = match text.strip_suffix(['k', 'm', 'g']) {
-        Some(digits) if text.ends_with('k') => (digits, 1_000),
-        Some(digits) if text.ends_with('m') => (digits, 1_000_000),
-        Some(digits) => (digits, 1_000_000_000),
-        None => (text, 1),
-    };
-    let is_number = digits.bytes().all(|byte| byte.is_ascii_digit());
-    let rate = digits.parse::<u64>().ok().filter(|_| is_number)?.checked_mul(unit)?;
-    (rate >= RATE_MIN).then_some(rate)
+    notation::rate(text).filter(|rate| *rate >= RATE_MIN)
 }
 
 /// The networks of a container that is made, as its client calls them; that of its network mode is the first.
@@ -448,15 +439,14 @@ mod tests {
             ("1000", 1000),
             ("500k", 500_000),
             ("10M", 10_000_000),
+            ("1.5 M", 1_500_000),
             ("10m", 10_000_000),
             ("2G", 2_000_000_000),
         ] {
             assert_eq!(read(RATE_OUT, value), Ok(Rates { out: bytes, into: 0 }));
             assert_eq!(read(RATE_IN, value), Ok(Rates { out: 0, into: bytes }));
         }
-        for value in
-            ["", "0", "999", "0k", "k", "+1k", "-1k", "1.5M", "1 M", "1t", "1kk", "99999999999G"]
-        {
+        for value in ["", "0", "999", "0k", "k", "-1k", "1,5M", "1kk", "99999999999G"] {
             let refused = read(RATE_OUT, value).unwrap_err().to_string();
             assert!(refused.starts_with("invalid berth.rate.out"), "{value}: {refused}");
         }

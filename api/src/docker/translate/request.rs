@@ -12,7 +12,7 @@ use super::restart::{self, RestartWish};
 use super::spec::{DiskSize, FOR_EVER, MEMORY_MIN, Wanted};
 use super::{Invalid, host_config, signal};
 use berth_model::container::NetworkMode;
-use berth_model::{Bytes, MilliCpus, RestartPolicy};
+use berth_model::{Bytes, MilliCpus, RestartPolicy, notation};
 use serde::{Deserialize, Deserializer};
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -367,18 +367,7 @@ fn bytes(name: &str, value: i64) -> Result<Bytes, Invalid> {
 /// `10G`, `512m`, `1048576`.
 pub fn size(text: &str) -> Result<Bytes, Invalid> {
     let wrong = || Invalid::bad(format!("invalid size: {text:?}; write it as 10G or 512M"));
-    let lower = text.trim().to_ascii_lowercase();
-    let number = lower.trim_end_matches(|c: char| c.is_ascii_alphabetic());
-    let shift = match &lower[number.len()..] {
-        "" | "b" => 0,
-        "k" | "kb" | "kib" => 10,
-        "m" | "mb" | "mib" => 20,
-        "g" | "gb" | "gib" => 30,
-        "t" | "tb" | "tib" => 40,
-        _ => return Err(wrong()),
-    };
-    let number: u64 = number.trim().parse().map_err(|_| wrong())?;
-    number.checked_mul(1 << shift).filter(|size| *size > 0).map(Bytes).ok_or_else(wrong)
+    notation::size(text, Bytes(1)).filter(|size| size.0 > 0).ok_or_else(wrong)
 }
 
 /// `name:address`.

@@ -5,7 +5,7 @@ use super::health::{self, HealthWish};
 use super::log::{self, LogWish};
 use super::request::NO_SWAP;
 use super::{Invalid, confinement, mounts, signal};
-use berth_model::container::{BOOT_LABEL, COLD_BOOT, NetworkMode};
+use berth_model::container::{BOOT_LABEL, COLD_BOOT, NetworkMode, label_warnings};
 use berth_model::demand::Demand;
 use berth_model::endpoint::EndpointDefaults;
 use berth_model::image::ImageConfig;
@@ -132,6 +132,7 @@ pub fn merge(
     let mut warnings = warnings(&volumes);
     warnings.extend(wanted.swap.then(|| NO_SWAP.to_owned()));
     warnings.extend(wanted.shares_warning);
+    warnings.extend(label_warnings(&labels));
     warnings.extend(health.unknown_kind().map(|kind| {
         format!(
             "Unknown healthcheck type '{kind}' (expected 'CMD'): the container has no health check"

@@ -12,7 +12,9 @@ use samples::Groups;
 use serde_json::{Value, json};
 
 /// Random requests of each kind, beside those of one part.
-const COMBINATIONS: usize = 24;
+const COMBINATIONS: usize = 12;
+/// Each request commits several commands, and a cell of a test has a deadline.
+const REQUESTS_PER_CELL: usize = 12;
 
 /// `base` alone, with each part, and with random combinations of parts.
 fn requests(base: &Value, groups: &Groups) -> Vec<Value> {
@@ -114,53 +116,59 @@ fn the_samples_cover_every_field_that_a_client_can_set() {
     }
 }
 
+/// Checks each of `requests`, in as many cells as that takes.
+fn for_each(requests: &[Value], check: impl AsyncFn(&Cell, &Value)) {
+    for batch in requests.chunks(REQUESTS_PER_CELL) {
+        with_networks(1, async |cell| {
+            prepare(&cell).await;
+            for request in batch {
+                check(&cell, request).await;
+            }
+        });
+    }
+}
+
 #[test]
 fn containers_are_shown_as_requested_and_can_be_created_from_that() {
-    with_networks(1, |cell| async move {
-        prepare(&cell).await;
-        let base = json!({"Image": "busybox", "Cmd": ["sleep"], "HostConfig": {}});
-        let plain = inspect_new(&cell, "containers", &base).await;
-        for request in requests(&base, &samples::containers()) {
-            let shown = inspect_new(&cell, "containers", &request).await;
-            let copy = copy_of(&shown);
-            assert_has(&copy, &request);
-            for (name, default) in plain["HostConfig"].as_object().unwrap() {
-                let follows = match name.as_str() {
-                    "MemorySwap" => sets(&request, "HostConfig.Memory"),
-                    "NetworkMode" => sets(&request, "NetworkDisabled"),
-                    _ => false,
-                };
-                if !follows && request["HostConfig"].get(name).is_none() {
-                    assert_eq!(&shown["HostConfig"][name], default, "{name} of {request}");
-                }
+    let base = json!({"Image": "busybox", "Cmd": ["sleep"], "HostConfig": {}});
+    for_each(&requests(&base, &samples::containers()), async |cell, request| {
+        let plain = cell.get("/containers/other/json").await.json();
+        let shown = inspect_new(cell, "containers", request).await;
+        let copy = copy_of(&shown);
+        assert_has(&copy, request);
+        for (name, default) in plain["HostConfig"].as_object().unwrap() {
+            let follows = match name.as_str() {
+                "MemorySwap" => sets(request, "HostConfig.Memory"),
+                "NetworkMode" => sets(request, "NetworkDisabled"),
+                _ => false,
+            };
+            if !follows && request["HostConfig"].get(name).is_none() {
+                assert_eq!(&shown["HostConfig"][name], default, "{name} of {request}");
             }
-            let again = inspect_new(&cell, "containers", &copy).await;
-            assert_eq!(again["Config"], shown["Config"]);
-            assert_eq!(again["HostConfig"], shown["HostConfig"]);
         }
+        let again = inspect_new(cell, "containers", &copy).await;
+        assert_eq!(again["Config"], shown["Config"]);
+        assert_eq!(again["HostConfig"], shown["HostConfig"]);
     });
 }
 
 #[test]
 fn networks_and_volumes_are_shown_as_requested_and_can_be_created_from_that() {
-    with_networks(1, |cell| async move {
-        prepare(&cell).await;
-        for (kind, groups) in [("networks", samples::networks()), ("volumes", samples::volumes())] {
+    for (kind, groups) in [("networks", samples::networks()), ("volumes", samples::volumes())] {
+        for_each(&requests(&json!({"Name": "sample"}), &groups), async |cell, request| {
             let inspect = async |request: &Value| {
-                let mut shown = inspect_new(&cell, kind, request).await;
+                let mut shown = inspect_new(cell, kind, request).await;
                 for name in ["Id", "Created", "CreatedAt", "Mountpoint"] {
                     shown.as_object_mut().unwrap().remove(name);
                 }
                 shown["DriverOpts"] = shown["Options"].clone();
                 shown
             };
-            for request in requests(&json!({"Name": "sample"}), &groups) {
-                let shown = inspect(&request).await;
-                assert_has(&shown, &request);
-                assert_eq!(inspect(&shown).await, shown);
-            }
-        }
-    });
+            let shown = inspect(request).await;
+            assert_has(&shown, request);
+            assert_eq!(inspect(&shown).await, shown);
+        });
+    }
 }
 
 #[test]

@@ -23,7 +23,7 @@ pub struct Arguments {
     #[arg(long)]
     no_wait: bool,
     /// Wait no longer than this.
-    #[arg(long, value_name = "SECONDS", default_value_t = 3600, conflicts_with = "no_wait")]
+    #[arg(long, value_name = "SECONDS", value_parser = crate::verbs::units::parse_seconds::<u32>, default_value_t = 3600, conflicts_with = "no_wait")]
     timeout: u32,
     #[command(flatten)]
     connection: Connection,

@@ -30,11 +30,11 @@ pub struct Arguments {
     #[arg(long, value_name = "HOST")]
     from: Option<String>,
     /// How long a host may take to be empty, and again to be back.
-    #[arg(long, value_name = "SECONDS", default_value_t = 3600)]
+    #[arg(long, value_name = "SECONDS", value_parser = crate::verbs::units::parse_seconds::<u32>, default_value_t = 3600)]
     timeout: u32,
     /// For how long a host must be connected after the command to count as back: one that has begun to
     /// reboot seems so for some seconds more.
-    #[arg(long, value_name = "SECONDS", default_value_t = 30)]
+    #[arg(long, value_name = "SECONDS", value_parser = crate::verbs::units::parse_seconds::<u32>, default_value_t = 30)]
     settle: u32,
     #[command(flatten)]
     connection: Connection,

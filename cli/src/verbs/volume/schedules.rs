@@ -1,12 +1,12 @@
 //! `berth volume schedule`: snapshots and backups that are made again and again.
 
 use crate::verbs::connection::Connection;
-use crate::verbs::place::parse_seconds;
 use crate::verbs::refused::told;
-use crate::verbs::{get, output, pages, selector};
+use crate::verbs::units::parse_minutes;
+use crate::verbs::{get, output, pages, selector, warnings};
 use anyhow::{Context, Result};
 use berth_client::WriteOptions;
-use berth_client::view::{TermView, VolumeScheduleRequest};
+use berth_client::view::VolumeScheduleRequest;
 
 #[derive(Clone, Debug, clap::Subcommand)]
 pub enum Verb {
@@ -35,10 +35,10 @@ pub struct Arguments {
     name: String,
     #[arg(long)]
     endpoint: String,
-    /// Which volumes, by label: app=db, app=db,cache, app!=db, app, !app. All must hold; may be given
-    /// several times [default: all].
+    /// Which volumes, by label: app=db, app=db,cache, app!=db, app, !app, or as in kubectl. All must hold;
+    /// may be given several times [default: all].
     #[arg(long, short, value_name = "TERM", value_parser = selector::parse)]
-    select: Vec<TermView>,
+    select: Vec<selector::Terms>,
     /// From 5m to 366d.
     #[arg(long, value_name = "TIME", value_parser = parse_minutes)]
     every: u32,
@@ -52,23 +52,17 @@ pub struct Arguments {
     connection: Connection,
 }
 
-/// Whole minutes: `30m`, `6h`, `1d`.
-fn parse_minutes(text: &str) -> Result<u32, String> {
-    let seconds = parse_seconds(text)?;
-    let minutes = seconds.is_multiple_of(60).then_some(seconds / 60);
-    let minutes = minutes.and_then(|minutes| u32::try_from(minutes).ok());
-    minutes.ok_or_else(|| format!("`{text}` is no number of minutes; write it as 30m, 6h or 1d"))
-}
-
 const OPTIONS: WriteOptions = WriteOptions::NONE;
 
 pub async fn run(verb: Verb) -> Result<()> {
     match verb {
         Verb::Set(Arguments { name, endpoint, select, every, keep, to, connection }) => {
+            let select = selector::joined(select);
             let request = VolumeScheduleRequest { select, every_minutes: every, keep, store: to };
             let client = connection.client()?;
             let answer = client.set_volume_schedule(&endpoint, &name, &request, &OPTIONS).await;
             let view = told(answer).with_context(|| format!("schedule `{name}` was not set"))?;
+            warnings::of_backup_store(&client, request.store.as_deref()).await;
             get::print(&get::VOLUME_SCHEDULES, &view, connection.output)
         }
         Verb::List { endpoint, connection } => {
@@ -81,21 +75,6 @@ pub async fn run(verb: Verb) -> Result<()> {
             told(connection.client()?.delete_volume_schedule(&endpoint, &name, &OPTIONS).await)
                 .with_context(|| format!("schedule `{name}` was not deleted"))?;
             output::line(&format!("{name} deleted"))
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_schedule_counts_whole_minutes() {
-        for (text, minutes) in [("5m", 5), ("6h", 360), ("1d", 1440), ("120", 2)] {
-            assert_eq!(parse_minutes(text), Ok(minutes), "{text}");
-        }
-        for text in ["90s", "0m", "", "1w", "99999999999d"] {
-            assert!(parse_minutes(text).is_err(), "{text}");
         }
     }
 }

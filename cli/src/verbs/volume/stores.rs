@@ -3,7 +3,7 @@
 use crate::verbs::connection::Connection;
 use crate::verbs::refused::told;
 use crate::verbs::units::parse_bytes;
-use crate::verbs::{get, output, pages};
+use crate::verbs::{get, output, pages, warnings};
 use anyhow::{Context, Result};
 use berth_client::WriteOptions;
 use berth_client::view::VolumeStoreRequest;
@@ -88,6 +88,7 @@ pub async fn run(verb: Verb) -> Result<()> {
             let client = connection.client()?;
             let answer = client.set_volume_store(&endpoint, &label, &request, &OPTIONS).await;
             let view = told(answer).with_context(|| format!("store `{label}` was not set"))?;
+            warnings::print(warnings::tiny_quota("quota", quota_bytes));
             get::print(&get::VOLUME_STORES, &view, connection.output)
         }
         Verb::List { endpoint, connection } => {

@@ -427,7 +427,7 @@ fn commands_of_feature_level_3() {
         command(ENDPOINT, CommandBody::SetPlacementLabels { endpoint: ENDPOINT, shown: true });
     let bytes = encode_command(&command);
     assert_eq!(decode_command(&bytes).unwrap(), command);
-    expect![""].assert_eq(&hex(&bytes));
+    expect!["01010400bc9e53f002100101010101010101010101010101010110030303030303030303030303030303030000000046100101010101010101010101010101010101"].assert_eq(&hex(&bytes));
 }
 
 /// Long, so only its hash is kept here; `a_snapshot_gives_back_the_fleet` reads it.

@@ -1,0 +1,122 @@
+//! Warnings about settings that are valid but probably not meant. They go to stderr and change no exit code.
+//!
+//! A name that matches nothing is not refused, because the host or cluster may be added later.
+
+use super::{pages, units};
+use crate::up::progress;
+use berth_client::view::{EndpointView, HostView, RuleKindView};
+use berth_client::{Client, ClientError};
+use berth_model::notation::escape_line;
+use berth_model::volume::{BACKUPS_LABEL, SIZE_MIN};
+use std::collections::BTreeSet;
+
+/// Names listed in one warning.
+const NAMES_MAX: usize = 8;
+
+pub fn print(warnings: impl IntoIterator<Item = String>) {
+    for warning in warnings {
+        progress::line(&format!("berth: warning: {}", escape_line(&warning)));
+    }
+}
+
+/// A caller who may not list hosts gets no warnings.
+fn print_found(warnings: Result<Vec<String>, ClientError>) {
+    match warnings {
+        Ok(warnings) => print(warnings),
+        Err(error) => tracing::debug!(%error, "names could not be checked"),
+    }
+}
+
+pub async fn of_rule(client: &Client, rule: &RuleKindView) {
+    print_found(check_rule(client, rule).await);
+}
+
+async fn check_rule(client: &Client, rule: &RuleKindView) -> Result<Vec<String>, ClientError> {
+    match rule {
+        RuleKindView::Hosts { names, clusters, .. } => {
+            let known = pages::all(async |query| client.clusters(&query).await).await?;
+            let mut warnings =
+                unknown("cluster", clusters, known.iter().map(|it| it.name.as_str()));
+            let known = hosts(client).await?;
+            warnings.extend(unknown("host", names, known.iter().map(|it| it.name.as_str())));
+            Ok(warnings)
+        }
+        RuleKindView::Datastores { class, .. } => {
+            let known = pages::all(async |query| client.datastores(&query).await).await?;
+            Ok(unknown("datastore class", class, known.iter().map(|it| it.class.as_str())))
+        }
+        RuleKindView::Together { scope }
+        | RuleKindView::Apart { scope, .. }
+        | RuleKindView::AtMost { scope, .. }
+        | RuleKindView::Spread { scope, .. }
+        | RuleKindView::Near { scope, .. }
+        | RuleKindView::Away { scope, .. } => {
+            let Some(level) = scope.strip_prefix("domain:") else { return Ok(Vec::new()) };
+            let hosts = hosts(client).await?;
+            let known = hosts.iter().flat_map(|host| &host.domain).map(|it| it.level.as_str());
+            Ok(unknown("fault domain level", [level], known))
+        }
+    }
+}
+
+pub async fn of_backup_store(client: &Client, store: Option<&str>) {
+    let Some(store) = store else { return };
+    print_found(hosts(client).await.map(|hosts| {
+        let labels = hosts.iter().flat_map(|host| host.meta.labels.keys());
+        unknown("backup store", [store], labels.filter_map(|it| it.strip_prefix(BACKUPS_LABEL)))
+    }));
+}
+
+async fn hosts(client: &Client) -> Result<Vec<HostView>, ClientError> {
+    pages::all(async |query| client.hosts(&query).await).await
+}
+
+fn unknown<'a>(
+    kind: &str,
+    names: impl IntoIterator<Item = impl AsRef<str>>,
+    known: impl Iterator<Item = &'a str>,
+) -> Vec<String> {
+    let known: BTreeSet<&str> = known.filter(|name| !name.is_empty()).collect();
+    let listed = known.iter().take(NAMES_MAX).copied().collect::<Vec<_>>().join(", ");
+    let others = match known.len() {
+        0 => "the cell has none".to_owned(),
+        1..=NAMES_MAX => format!("the cell has {listed}"),
+        count => format!("the cell has {listed} and {} more", count - NAMES_MAX),
+    };
+    let missing = names.into_iter().filter(|name| !known.contains(name.as_ref()));
+    missing.map(|name| format!("there is no {kind} `{}`; {others}", name.as_ref())).collect()
+}
+
+pub fn of_endpoint(endpoint: &EndpointView) {
+    let quota = &endpoint.quota;
+    print(tiny_quota("memory quota", quota.memory_bytes));
+    print(tiny_quota("disk quota", quota.disk_bytes));
+}
+
+/// Zero is taken as meant: it closes an endpoint or a store.
+pub fn tiny_quota(what: &str, bytes: Option<u64>) -> Option<String> {
+    let bytes = bytes.filter(|bytes| (1..SIZE_MIN.0).contains(bytes))?;
+    Some(format!(
+        "a {what} of {} is too small for anything; a plain number is bytes, so write a unit, as in 2g",
+        units::bytes(bytes)
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_unknown_name_is_shown_with_the_known_ones() {
+        let warnings = unknown("cluster", ["west", "wset"], ["west", "east"].into_iter());
+        assert_eq!(warnings, ["there is no cluster `wset`; the cell has east, west"]);
+    }
+
+    #[test]
+    fn a_quota_that_lacks_its_unit_is_warned_of() {
+        assert!(tiny_quota("quota", Some(2048)).unwrap().contains("2 KiB"));
+        for bytes in [None, Some(0), Some(2 << 30)] {
+            assert_eq!(tiny_quota("quota", bytes), None);
+        }
+    }
+}
