@@ -1,9 +1,8 @@
 //! Blobs of a repository: layers and configs, down and up.
 
-use super::manifest::DOCUMENT_MAX;
 use super::patience::Sending;
-use super::session::read;
-use super::{Descriptor, RegistryError, Session, outward};
+use super::session::read_document;
+use super::{Descriptor, RegistryError, Session};
 use berth_model::BlobDigest;
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _};
@@ -23,8 +22,8 @@ impl Session {
     /// A small one, checked.
     pub async fn small_blob(&self, wanted: &Descriptor) -> Result<Vec<u8>, RegistryError> {
         let name = wanted.digest.to_string();
-        let response = self.object(Method::GET, "blobs", &name, |request| request).await?;
-        let body = read(response, DOCUMENT_MAX).await?;
+        let get = || self.object(Method::GET, "blobs", &name, |request| request);
+        let (_, body) = read_document(get).await?;
         if Sha256::digest(&body)[..] != wanted.digest.as_bytes()[..] {
             return Err(RegistryError::Digest {
                 what: "the image's config".into(),
@@ -35,7 +34,7 @@ impl Session {
     }
 
     /// The bytes of a blob from `offset` on, and where they really begin: a registry may not know how
-    /// to leave some out.
+    /// to leave some out. The caller retries, so that it can report the delay.
     pub async fn blob(
         &self,
         digest: BlobDigest,
@@ -45,21 +44,39 @@ impl Session {
             0 => request,
             _ => request.header(RANGE, format!("bytes={offset}-")),
         };
-        let response = self.object(Method::GET, "blobs", &digest.to_string(), from).await?;
+        let path = self.path("blobs", &digest.to_string());
+        let get = |client: &reqwest::Client, base: &str| from(client.get(format!("{base}{path}")));
+        let response = self.send(&get, None).await?;
         let partial = response.status() == StatusCode::PARTIAL_CONTENT;
         Ok((response, if partial { offset } else { 0 }))
     }
 
+    /// `false` also if the registry refuses to tell, as some do for a new repository. If pushing is
+    /// forbidden, the upload reports that.
     pub async fn has_blob(&self, digest: BlobDigest) -> Result<bool, RegistryError> {
         match self.object(Method::HEAD, "blobs", &digest.to_string(), |request| request).await {
             Ok(_) => Ok(true),
-            Err(error) if error.is_missing() => Ok(false),
+            Err(error) if error.is_rejection() => Ok(false),
             Err(error) => Err(error),
         }
     }
 
     /// Begins an upload, unless the registry can take the blob from its repository `from`.
     pub async fn begin(
+        &self,
+        digest: BlobDigest,
+        from: Option<&str>,
+    ) -> Result<Begun, RegistryError> {
+        match self.post_upload(digest, from).await {
+            // A mount needs the right to pull from the other repository; an upload does not.
+            Err(error) if from.is_some() && error.is_rejection() => {
+                self.post_upload(digest, None).await
+            }
+            begun => begun,
+        }
+    }
+
+    async fn post_upload(
         &self,
         digest: BlobDigest,
         from: Option<&str>,
@@ -80,7 +97,7 @@ impl Session {
         let location = response.headers().get(LOCATION).and_then(|value| value.to_str().ok());
         let url = location.and_then(|location| response.url().join(location).ok());
         let url = url.ok_or_else(|| RegistryError::Answer("it says nowhere to send to".into()))?;
-        outward::check(response.url(), &url)?;
+        self.check_upload(response.url(), &url).await?;
         Ok(Begun::Upload(url))
     }
 

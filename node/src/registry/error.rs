@@ -1,11 +1,12 @@
 //! Why a registry did not do what it was asked for, in the words of Docker Engine, which clients know.
 
-use super::patience;
+use super::{patience, retry};
 use berth_model::registry::{RegistryTrouble, Repository};
-use reqwest::header::WWW_AUTHENTICATE;
+use reqwest::header::{RETRY_AFTER, WWW_AUTHENTICATE};
 use reqwest::{Response, StatusCode};
 use serde::Deserialize;
 use std::path::PathBuf;
+use std::time::Duration;
 
 /// Longest refusal that is read, in bytes.
 const REFUSAL_MAX: usize = 64 << 10;
@@ -26,6 +27,9 @@ pub enum RegistryError {
     /// As the registry says it: a code and a text.
     #[error("{}: {message}", .code.to_lowercase().replace('_', " "))]
     Refused { status: u16, code: String, message: String },
+    /// The registry is busy, and sent `Retry-After`.
+    #[error("{refusal}; retry after {} seconds", .retry_after.as_secs())]
+    Throttled { refusal: Box<RegistryError>, retry_after: Duration },
     #[error("no basic auth credentials")]
     NoCredentials,
     #[error("{what} does not have the digest {expected}")]
@@ -40,13 +44,11 @@ impl RegistryError {
     /// Of the address that was asked only the host is told: the rest may hold a user's name.
     pub fn unreachable(error: reqwest::Error) -> RegistryError {
         let host = error.url().map(|url| url.origin().ascii_serialization());
-        let astray = error.is_redirect();
         let causes = crate::causes::with_causes(&error.without_url());
-        let text = match host {
+        RegistryError::Unreachable(match host {
             Some(host) => format!("{host}: {causes}"),
             None => causes,
-        };
-        if astray { RegistryError::Astray(text) } else { RegistryError::Unreachable(text) }
+        })
     }
 
     pub fn setup(error: reqwest::Error) -> RegistryError {
@@ -54,7 +56,17 @@ impl RegistryError {
     }
 
     /// What the registry says of a request that it did not carry out.
-    pub async fn of(mut response: Response) -> RegistryError {
+    pub async fn of(response: Response) -> RegistryError {
+        let header = response.headers().get(RETRY_AFTER).and_then(|value| value.to_str().ok());
+        let delay = header.and_then(|value| retry::parse_retry_after(value, crate::clock::now()));
+        let refusal = RegistryError::refusal(response).await;
+        match delay.filter(|_| refusal.is_busy()) {
+            Some(retry_after) => RegistryError::Throttled { refusal: refusal.into(), retry_after },
+            None => refusal,
+        }
+    }
+
+    async fn refusal(mut response: Response) -> RegistryError {
         #[derive(Default, Deserialize)]
         struct Refusal {
             #[serde(default)]
@@ -107,11 +119,29 @@ impl RegistryError {
         matches!(self, RegistryError::Refused { status: 404, .. })
     }
 
+    /// Whether the registry is overloaded, or limits the rate of requests.
+    pub(super) fn is_busy(&self) -> bool {
+        matches!(self, RegistryError::Throttled { .. })
+            || matches!(self, RegistryError::Refused { status, .. } if retry::BUSY.contains(status))
+    }
+
+    /// Whether the registry answered, and would answer the same again.
+    pub(super) fn is_rejection(&self) -> bool {
+        matches!(self, RegistryError::Refused { .. }) && !self.is_busy()
+    }
+
+    /// How long the registry asked to be left alone.
+    pub fn retry_after(&self) -> Option<Duration> {
+        let RegistryError::Throttled { retry_after, .. } = self else { return None };
+        Some(*retry_after)
+    }
+
     /// Whether asking again may help.
     pub fn passes(&self) -> bool {
         match self {
             RegistryError::Unreachable(_) => true,
-            RegistryError::Refused { status, .. } => *status == 429 || *status >= 500,
+            RegistryError::Refused { status, .. } => self.is_busy() || *status >= 500,
+            RegistryError::Throttled { retry_after, .. } => *retry_after <= retry::RETRY_AFTER_MAX,
             RegistryError::Setup(_)
             | RegistryError::Tls(_)
             | RegistryError::Certificate { .. }
@@ -153,6 +183,7 @@ impl RegistryError {
             | RegistryError::Tls(_)
             | RegistryError::Certificate { .. }
             | RegistryError::Astray(_)
+            | RegistryError::Throttled { .. }
             | RegistryError::Digest { .. }
             | RegistryError::Answer(_) => (RegistryTrouble::Other, text),
         }

@@ -4,7 +4,7 @@
 //! taken. Does not: read the first, unsigned-for-long format, which registries have given up.
 
 use super::platform::{Fit, PLATFORM, PlatformOf};
-use super::session::read;
+use super::session::read_document;
 use super::{RegistryError, Session};
 use berth_model::registry::{Distribution, Platform};
 use berth_model::{BlobDigest, Bytes};
@@ -18,6 +18,7 @@ pub const DOCUMENT_MAX: usize = 4 << 20;
 const ACCEPTED: &str = "application/vnd.docker.distribution.manifest.v2+json, \
      application/vnd.docker.distribution.manifest.list.v2+json, \
      application/vnd.oci.image.manifest.v1+json, application/vnd.oci.image.index.v1+json";
+const DIGEST_HEADER: &str = "docker-content-digest";
 const DOCKER_MANIFEST: &str = "application/vnd.docker.distribution.manifest.v2+json";
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -113,12 +114,28 @@ impl Session {
         document.image(wanted, top.digest)
     }
 
+    /// Whether a tag or digest still names this manifest. It sends HEAD, which Docker Hub does not
+    /// count as a pull. `false` if the registry does not tell: a GET then gives the answer or the
+    /// reason, for a response to HEAD has no body.
+    pub async fn is_unchanged(
+        &self,
+        wanted: &str,
+        digest: BlobDigest,
+    ) -> Result<bool, RegistryError> {
+        let accept = |request: reqwest::RequestBuilder| request.header(ACCEPT, ACCEPTED);
+        let response = match self.object(Method::HEAD, "manifests", wanted, accept).await {
+            Ok(response) => response,
+            Err(error) if error.is_rejection() || self.has_mirror() => return Ok(false),
+            Err(error) => return Err(error),
+        };
+        let header = response.headers().get(DIGEST_HEADER).and_then(|value| value.to_str().ok());
+        Ok(header.unwrap_or(wanted) == digest.to_string())
+    }
+
     async fn fetch(&self, wanted: &str) -> Result<Fetched, RegistryError> {
         let accept = |request: reqwest::RequestBuilder| request.header(ACCEPT, ACCEPTED);
-        let response = self.object(Method::GET, "manifests", wanted, accept).await?;
-        let said = response.headers().get(CONTENT_TYPE).and_then(|value| value.to_str().ok());
-        let said = said.unwrap_or_default().split(';').next().unwrap_or_default().to_owned();
-        let body = read(response, DOCUMENT_MAX).await?;
+        let get = || self.object(Method::GET, "manifests", wanted, accept);
+        let (said, body) = read_document(get).await?;
         Fetched::read(wanted, said, &body)
     }
 

@@ -12,12 +12,13 @@ const PROXIES: [&str; 6] =
 #[serde(deny_unknown_fields, default)]
 pub struct RegistryOptions {
     /// Registries (`host` or `host:port`) and networks (`10.0.0.0/8`) that may speak plain HTTP and
-    /// whose certificates are not checked. This host's own loopback always counts.
+    /// whose certificates are not checked. This host's own loopback always counts. Other registries
+    /// may redirect to these in plain HTTP.
     pub insecure: Vec<String>,
     /// Asked before Docker Hub, in this order: `https://mirror.example`.
     pub mirrors: Vec<String>,
     /// `<certificates>/<registry>/*.crt` are authorities that are trusted for that registry, beside
-    /// those of the host.
+    /// those of the host. `*.cert` and `*.key` there are client certificates.
     pub certificates: PathBuf,
     /// `http://host:port`; else what `HTTPS_PROXY` and its kin say.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -87,6 +88,27 @@ impl RegistryOptions {
                 Some(network) => address.is_some_and(|address| is_within(address, network)),
                 None => entry == registry || entry == host,
             })
+    }
+
+    /// Whether there are addresses, and all are in insecure networks.
+    pub(super) fn covers(&self, addresses: &[IpAddr]) -> bool {
+        let is_covered = |address: &IpAddr| self.networks().any(|one| is_within(*address, one));
+        !addresses.is_empty() && addresses.iter().all(is_covered)
+    }
+
+    pub(super) fn networks(&self) -> impl Iterator<Item = (IpAddr, u32)> {
+        self.insecure.iter().filter_map(|entry| parse_network(entry))
+    }
+
+    /// Whether the host is insecure on all its ports.
+    pub(super) fn lists_host(&self, host: &str) -> bool {
+        self.insecure.iter().any(|entry| entry.eq_ignore_ascii_case(host))
+    }
+
+    /// Whether an entry names this very port.
+    pub(super) fn lists_port(&self, host: &str, port: u16) -> bool {
+        let wanted = format!("{host}:{port}");
+        self.insecure.iter().any(|entry| entry.eq_ignore_ascii_case(&wanted))
     }
 }
 

@@ -31,7 +31,11 @@ impl Fit {
     /// `None` if it is for something else.
     pub fn of(platform: Option<&PlatformOf>) -> Option<Fit> {
         let Some(platform) = platform else { return Some(Fit::Unsaid) };
-        if format!("{}/{}", platform.os, platform.architecture) != PLATFORM {
+        let is_amd64 = ["amd64", "x86_64", "x86-64"].contains(&platform.architecture.as_str());
+        if platform.os.is_empty() && platform.architecture.is_empty() {
+            return Some(Fit::Unsaid);
+        }
+        if platform.os != "linux" || !is_amd64 {
             return None;
         }
         let sure = ["", "v1", "v2"].contains(&platform.variant.as_str());

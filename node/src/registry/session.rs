@@ -1,10 +1,11 @@
 //! Questions to one repository: the way that answers is kept, and so is what was shown to get in.
 
+use super::outward::Access;
 use super::patience::{self, Sending};
 use super::token::{self, Applicant};
-use super::{RegistryError, Way};
+use super::{DOCUMENT_MAX, RegistryError, Way, retry};
 use berth_model::registry::{Credentials, FoundRepository, Repository};
-use reqwest::header::{AUTHORIZATION, HeaderValue, LINK};
+use reqwest::header::{AUTHORIZATION, CONTENT_TYPE, HeaderValue, LINK};
 use reqwest::{Client, Method, RequestBuilder, Response, StatusCode, Url};
 use serde::Deserialize;
 use std::collections::BTreeMap;
@@ -130,17 +131,42 @@ impl Session {
         name: &str,
         finish: impl Fn(RequestBuilder) -> RequestBuilder + Send + Sync,
     ) -> Result<Response, RegistryError> {
-        let path = format!("/v2/{}/{kind}/{name}", self.repository.path);
+        let path = self.path(kind, name);
         self.ask(&|client, base| finish(client.request(method.clone(), format!("{base}{path}"))))
             .await
     }
 
-    /// Asks one way after the other until one does what is asked for.
-    pub(super) async fn ask(&self, make: Make<'_>) -> Result<Response, RegistryError> {
-        self.send(make, None).await
+    pub(super) fn has_mirror(&self) -> bool {
+        self.ways.iter().any(|way| way.mirror)
     }
 
-    /// The same with a body that takes long.
+    pub(super) fn path(&self, kind: &str, name: &str) -> String {
+        format!("/v2/{}/{kind}/{name}", self.repository.path)
+    }
+
+    /// Refuses an upload address that the registry may not name.
+    pub(super) async fn check_upload(&self, from: &Url, to: &Url) -> Result<(), RegistryError> {
+        let way = &self.ways[self.chosen.load(Ordering::Relaxed)];
+        way.transport.check(from, to, Access::Submit).await
+    }
+
+    /// [`Self::send`], repeated while the registry or its token service is busy.
+    pub(super) async fn ask(&self, make: Make<'_>) -> Result<Response, RegistryError> {
+        let mut retries = 0;
+        loop {
+            let error = match self.send(make, None).await {
+                Ok(response) => return Ok(response),
+                Err(error) => error,
+            };
+            let Some(delay) = retry::delay(&error, retries) else { return Err(error) };
+            tracing::info!(registry = self.repository.registry, %error, ?delay, "registry is busy");
+            tokio::time::sleep(delay).await;
+            retries += 1;
+        }
+    }
+
+    /// Asks one way after the other until one does what is asked for. `sending` is for a body that
+    /// takes long.
     pub(super) async fn send(
         &self,
         make: Make<'_>,
@@ -149,6 +175,9 @@ impl Session {
         let first = self.chosen.load(Ordering::Relaxed);
         let mut trouble = RegistryError::Answer("there is no way to it".into());
         for (number, way) in self.ways.iter().enumerate().skip(first) {
+            if number != first && !way.is_allowed().await {
+                continue;
+            }
             match self.send_to(way, make, sending).await {
                 Ok(response) if response.status().is_success() => {
                     self.chosen.store(number, Ordering::Relaxed);
@@ -174,13 +203,15 @@ impl Session {
         let shown =
             self.shown.lock().unwrap_or_else(PoisonError::into_inner).get(&way.base).cloned();
         let ask = async |shown: Option<HeaderValue>| {
-            let request = make(&way.client, &way.base).build();
-            let mut request = request.map_err(RegistryError::unreachable)?;
-            // What a registry keeps elsewhere, it lets in by the address alone.
-            if let Some(shown) = shown.filter(|_| way.is_at(request.url())) {
-                request.headers_mut().insert(AUTHORIZATION, shown);
-            }
-            patience::answer(way.client.execute(request), sending).await
+            let build = || {
+                let mut request = make(&way.transport.https, &way.base).build()?;
+                // What a registry keeps elsewhere, it lets in by the address alone.
+                if let Some(shown) = shown.as_ref().filter(|_| way.is_at(request.url())) {
+                    request.headers_mut().insert(AUTHORIZATION, shown.clone());
+                }
+                Ok(request)
+            };
+            way.transport.execute(build, sending).await
         };
         let response = ask(shown.clone()).await?;
         if response.status() != StatusCode::UNAUTHORIZED || !way.is_at(response.url()) {
@@ -210,7 +241,15 @@ impl Session {
             scopes: &self.scopes,
             registry: response.url(),
         };
-        token::authorize(&way.client, response.headers(), &applicant).await
+        match token::authorize(&way.transport, response.headers(), &applicant).await {
+            // Some token services refuse all scopes if one is denied. Those after the first only
+            // serve cross-repository mounts.
+            Err(error) if error.is_rejection() && self.scopes.len() > 1 => {
+                let applicant = Applicant { scopes: &self.scopes[..1], ..applicant };
+                token::authorize(&way.transport, response.headers(), &applicant).await
+            }
+            outcome => outcome,
+        }
     }
 }
 
@@ -260,6 +299,26 @@ fn next_page(response: &Response) -> Option<String> {
     let url = response.url().join(target).ok().filter(Url::has_host)?;
     let query = url.query().map(|query| format!("?{query}")).unwrap_or_default();
     Some(format!("{}{query}", url.path()))
+}
+
+/// The media type and body of a manifest or config. A connection that breaks during the body gets
+/// one more attempt.
+pub(super) async fn read_document<F>(
+    get: impl Fn() -> F,
+) -> Result<(String, Vec<u8>), RegistryError>
+where
+    F: Future<Output = Result<Response, RegistryError>>,
+{
+    let mut retried = false;
+    loop {
+        let response = get().await?;
+        let said = response.headers().get(CONTENT_TYPE).and_then(|value| value.to_str().ok());
+        let media_type = said.unwrap_or_default().split(';').next().unwrap_or_default().to_owned();
+        match read(response, DOCUMENT_MAX).await {
+            Err(RegistryError::Unreachable(_)) if !retried => retried = true,
+            body => return Ok((media_type, body?)),
+        }
+    }
 }
 
 /// The whole body, up to `limit` bytes.

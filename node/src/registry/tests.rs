@@ -31,6 +31,18 @@ pub struct Content {
     pub astray: Option<(&'static str, String)>,
     /// Where uploads go, if not here.
     pub upload: Option<String>,
+    /// Responses that replace the usual ones; the first that matches is used.
+    pub scripted: Vec<Scripted>,
+    /// The request line of every request, with ` +credentials` if it had `Authorization`.
+    pub log: Vec<String>,
+}
+
+pub struct Scripted {
+    /// A part of `METHOD path?query`.
+    pub request: String,
+    pub times: usize,
+    pub status: u16,
+    pub header: Option<(&'static str, String)>,
 }
 
 pub struct Played {
@@ -80,6 +92,24 @@ impl Played {
         self.content.lock().unwrap().asked.iter().filter(|asked| asked.contains(part)).count()
     }
 
+    /// Answers the next requests that contain `request` with this status and header.
+    pub fn script(
+        &self,
+        request: &str,
+        times: usize,
+        status: u16,
+        header: Option<(&'static str, &str)>,
+    ) {
+        let header = header.map(|(name, value)| (name, value.to_owned()));
+        let scripted = Scripted { request: request.to_owned(), times, status, header };
+        self.content.lock().unwrap().scripted.push(scripted);
+    }
+
+    /// The requests since the last call.
+    pub fn take_log(&self) -> Vec<String> {
+        std::mem::take(&mut self.content.lock().unwrap().log)
+    }
+
     pub async fn stop(&self) {
         self.server.stop(false).await;
     }
@@ -98,6 +128,17 @@ async fn serve(
     let mut content = content.lock().unwrap();
     let header = |name| request.headers().get(name).and_then(|value| value.to_str().ok());
     content.shown.extend(header("authorization").map(str::to_owned));
+    let line = format!("{} {}", request.method(), request.uri());
+    content.log.push(format!("{line}{}", header("authorization").map_or("", |_| " +credentials")));
+    let matches = |one: &&mut Scripted| one.times > 0 && line.contains(&one.request);
+    if let Some(scripted) = content.scripted.iter_mut().find(matches) {
+        scripted.times -= 1;
+        let mut response = HttpResponse::build(StatusCode::from_u16(scripted.status).unwrap());
+        if let Some(header) = scripted.header.clone() {
+            response.insert_header(header);
+        }
+        return response.finish();
+    }
     let astray = |wanted: &str| {
         content.astray.as_ref().filter(|(what, _)| *what == wanted).map(|(_, to)| to.clone())
     };
@@ -160,6 +201,8 @@ fn send(found: &[u8], range: Option<&str>, fragile: bool) -> HttpResponse {
     let mut answer = HttpResponse::build(status);
     let kind = "application/vnd.docker.distribution.manifest.v2+json";
     answer.insert_header((CONTENT_TYPE, kind));
+    let digest = BlobDigest::from_bytes(Sha256::digest(found).into());
+    answer.insert_header(("docker-content-digest", digest.to_string()));
     if from > 0 {
         let range = format!("bytes {from}-{}/{}", found.len() - 1, found.len());
         answer.insert_header((CONTENT_RANGE, range));
@@ -209,11 +252,10 @@ async fn no_registry_leads_the_node_to_another_listener_of_its_host() {
             "GET" | "token" => session.enter().await.unwrap_err(),
             _ => session.begin(BlobDigest::from_bytes([1; 32]), None).await.err().unwrap(),
         };
-        assert!(refused.to_string().contains("neither itself nor an https address"), "{refused}");
+        assert!(refused.to_string().contains("which is this host"), "{refused}");
         assert!(!refused.to_string().contains("victim"), "{refused}");
     }
-    assert_eq!(victim.count(""), 0);
-    assert!(victim.content.lock().unwrap().tokens.is_empty());
+    assert_eq!(victim.take_log(), [""; 0]);
     played.stop().await;
     victim.stop().await;
 }

@@ -1,6 +1,8 @@
 //! What to show a registry that asks who is there: a token from where it points, or name and password.
 
-use super::{RegistryError, outward, patience};
+use super::RegistryError;
+use super::outward::Access;
+use super::transport::Transport;
 use berth_model::registry::Credentials;
 use http_auth::ChallengeRef;
 use reqwest::header::{AUTHORIZATION, HeaderMap, HeaderValue, WWW_AUTHENTICATE};
@@ -19,15 +21,17 @@ pub struct Applicant<'a> {
 
 /// Answers a challenge with the value of an `Authorization`.
 pub async fn authorize(
-    client: &Client,
+    transport: &Transport,
     headers: &HeaderMap,
     applicant: &Applicant<'_>,
 ) -> Result<HeaderValue, RegistryError> {
-    let request = match wanted(client, headers, applicant)? {
+    let request = match wanted(&transport.https, headers, applicant)? {
         Wanted::Password(shown) => return Ok(shown),
-        Wanted::Token(request) => request,
+        Wanted::Token(request) => request.build().map_err(RegistryError::unreachable)?,
     };
-    let response = patience::answer(request.send(), None).await?;
+    transport.check(applicant.registry, request.url(), Access::Submit).await?;
+    let build = || Ok(request.try_clone().expect("a token request streams no body"));
+    let response = transport.execute(build, None).await?;
     if !response.status().is_success() {
         return Err(RegistryError::of(response).await);
     }
@@ -93,7 +97,6 @@ fn token_request(
     let realm = Url::parse(&realm).map_err(|_| {
         RegistryError::Answer(format!("it gives out tokens at `{realm}`, which is no address"))
     })?;
-    outward::check(applicant.registry, &realm)?;
     let service = parameter("service");
     let scopes = applicant.scopes;
     Ok(match applicant.credentials {
@@ -146,7 +149,7 @@ mod parsers {
     #[test]
     fn challenges() {
         let registries = Registries::new(RegistryOptions::default());
-        let client = registries.client("registry.example", true).unwrap();
+        let client = registries.transport("registry.example", true).unwrap().https;
         let scopes = ["repository:library/busybox:pull".to_owned()];
         let (username, password) = ("ann".to_owned(), "secret".to_owned());
         let named = Credentials { username, password, ..Credentials::default() };

@@ -1,13 +1,25 @@
-//! Whose certificates a registry may show.
+//! The TLS configuration for a registry, from its directory in Docker's `certs.d` layout.
+//!
+//! `*.crt` files are trusted, as authorities or as the server's own certificate. `<name>.cert` with
+//! `<name>.key` is a client certificate.
 
 use super::RegistryError;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::client::{
+    ResolvesClientCert, verify_server_cert_signed_by_trust_anchor, verify_server_name,
+};
 use rustls::crypto::{CryptoProvider, ring, verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::pem::PemObject as _;
-use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use rustls::{ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
-use std::path::Path;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use rustls::server::ParsedCertificate;
+use rustls::sign::CertifiedKey;
+use rustls::{
+    CertificateError, ClientConfig, DigitallySignedStruct, InconsistentKeys, RootCertStore,
+    SignatureScheme,
+};
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use x509_parser::parse_x509_certificate;
 
 pub enum Trust {
     /// Those that the host trusts, and those in the registry's directory.
@@ -20,54 +32,78 @@ impl Trust {
     /// `directory` need not be there.
     pub fn config(&self, directory: &Path) -> Result<ClientConfig, RegistryError> {
         let provider = Arc::new(ring::default_provider());
-        let builder = ClientConfig::builder_with_provider(provider.clone())
+        let trusted = match self {
+            Trust::Authorities => Some(Trusted::load(directory)?),
+            Trust::Anybody => None,
+        };
+        let clients = files(directory, "cert").into_iter();
+        let clients = clients.map(|path| client_certificate(&path, &provider));
+        let clients = ClientCertificates(clients.collect::<Result<_, _>>()?);
+        Ok(ClientConfig::builder_with_provider(provider.clone())
             .with_safe_default_protocol_versions()
-            .map_err(RegistryError::Tls)?;
-        Ok(match self {
-            Trust::Authorities => {
-                let mut roots = RootCertStore::empty();
-                // A store of the host may hold some that are of no use here.
-                roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-                add_own(&mut roots, directory)?;
-                builder.with_root_certificates(roots).with_no_client_auth()
-            }
-            Trust::Anybody => builder
-                .dangerous()
-                .with_custom_certificate_verifier(Arc::new(Anybody(provider)))
-                .with_no_client_auth(),
-        })
+            .map_err(RegistryError::Tls)?
+            .dangerous()
+            .with_custom_certificate_verifier(Arc::new(Verifier { provider, trusted }))
+            .with_client_cert_resolver(Arc::new(clients)))
     }
 }
 
-fn add_own(roots: &mut RootCertStore, directory: &Path) -> Result<(), RegistryError> {
-    let Ok(entries) = std::fs::read_dir(directory) else { return Ok(()) };
-    for path in entries.flatten().map(|entry| entry.path()) {
-        if path.extension().is_none_or(|extension| extension != "crt") {
-            continue;
-        }
-        let wrong = |reason: String| RegistryError::Certificate { path: path.clone(), reason };
-        let all = CertificateDer::pem_file_iter(&path).map_err(|error| wrong(error.to_string()))?;
-        for certificate in all {
-            let certificate = certificate.map_err(|error| wrong(error.to_string()))?;
-            roots.add(certificate).map_err(|error| wrong(error.to_string()))?;
-        }
-    }
-    Ok(())
-}
-
-/// Takes every certificate, but only from who has its key.
 #[derive(Debug)]
-struct Anybody(Arc<CryptoProvider>);
+struct Trusted {
+    roots: RootCertStore,
+    certificates: Vec<CertificateDer<'static>>,
+}
 
-impl ServerCertVerifier for Anybody {
+impl Trusted {
+    fn load(directory: &Path) -> Result<Trusted, RegistryError> {
+        let mut certificates = rustls_native_certs::load_native_certs().certs;
+        let mut roots = RootCertStore::empty();
+        // A store of the host may hold some that are of no use here.
+        roots.add_parsable_certificates(certificates.iter().cloned());
+        for path in files(directory, "crt") {
+            for certificate in read_certificates(&path)? {
+                roots.add(certificate.clone()).map_err(|error| unusable(&path, error))?;
+                certificates.push(certificate);
+            }
+        }
+        Ok(Trusted { roots, certificates })
+    }
+}
+
+#[derive(Debug)]
+struct Verifier {
+    provider: Arc<CryptoProvider>,
+    /// `None` accepts any certificate whose key the server has.
+    trusted: Option<Trusted>,
+}
+
+impl ServerCertVerifier for Verifier {
     fn verify_server_cert(
         &self,
-        _end_entity: &CertificateDer<'_>,
-        _intermediates: &[CertificateDer<'_>],
-        _server_name: &ServerName<'_>,
+        end_entity: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        server_name: &ServerName<'_>,
         _ocsp_response: &[u8],
-        _now: UnixTime,
+        now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
+        let Some(trusted) = &self.trusted else { return Ok(ServerCertVerified::assertion()) };
+        let parsed = ParsedCertificate::try_from(end_entity)?;
+        // As in Go, a certificate that is itself trusted needs no chain. webpki would refuse the
+        // `CA:TRUE` that `openssl req -x509` gives a self-signed one.
+        if trusted.certificates.iter().any(|one| one[..] == end_entity[..]) {
+            check_validity_and_purpose(end_entity, now)?;
+        } else {
+            let algorithms = self.provider.signature_verification_algorithms.all;
+            let roots = &trusted.roots;
+            verify_server_cert_signed_by_trust_anchor(
+                &parsed,
+                roots,
+                intermediates,
+                now,
+                algorithms,
+            )?;
+        }
+        verify_server_name(&parsed, server_name)?;
         Ok(ServerCertVerified::assertion())
     }
 
@@ -77,7 +113,7 @@ impl ServerCertVerifier for Anybody {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        let algorithms = &self.0.signature_verification_algorithms;
+        let algorithms = &self.provider.signature_verification_algorithms;
         verify_tls12_signature(message, certificate, signed, algorithms)
     }
 
@@ -87,11 +123,90 @@ impl ServerCertVerifier for Anybody {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        let algorithms = &self.0.signature_verification_algorithms;
+        let algorithms = &self.provider.signature_verification_algorithms;
         verify_tls13_signature(message, certificate, signed, algorithms)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.0.signature_verification_algorithms.supported_schemes()
+        self.provider.signature_verification_algorithms.supported_schemes()
     }
+}
+
+fn check_validity_and_purpose(der: &[u8], now: UnixTime) -> Result<(), CertificateError> {
+    let (_, certificate) =
+        parse_x509_certificate(der).map_err(|_| CertificateError::BadEncoding)?;
+    let now = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
+    if now < certificate.validity().not_before.timestamp() {
+        return Err(CertificateError::NotValidYet);
+    }
+    if now > certificate.validity().not_after.timestamp() {
+        return Err(CertificateError::Expired);
+    }
+    let usage = certificate.extended_key_usage().map_err(|_| CertificateError::BadEncoding)?;
+    if usage.is_some_and(|usage| !usage.value.any && !usage.value.server_auth) {
+        return Err(CertificateError::InvalidPurpose);
+    }
+    Ok(())
+}
+
+/// In the order of their file names.
+#[derive(Debug)]
+struct ClientCertificates(Vec<Arc<CertifiedKey>>);
+
+impl ResolvesClientCert for ClientCertificates {
+    /// The first from an issuer that the server names, else the first.
+    fn resolve(&self, issuers: &[&[u8]], schemes: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
+        let is_named = |der: &CertificateDer<'_>| {
+            parse_x509_certificate(der)
+                .is_ok_and(|(_, one)| issuers.contains(&one.issuer().as_raw()))
+        };
+        let usable = self.0.iter().filter(|client| client.key.choose_scheme(schemes).is_some());
+        usable.min_by_key(|client| !client.cert.iter().any(is_named)).cloned()
+    }
+
+    fn has_certs(&self) -> bool {
+        !self.0.is_empty()
+    }
+}
+
+fn client_certificate(
+    path: &Path,
+    provider: &CryptoProvider,
+) -> Result<Arc<CertifiedKey>, RegistryError> {
+    let chain = read_certificates(path)?;
+    if chain.is_empty() {
+        return Err(unusable(path, "it holds no PEM certificate"));
+    }
+    let key_path = path.with_extension("key");
+    let key = PrivateKeyDer::from_pem_file(&key_path).map_err(|error| {
+        let key = key_path.display();
+        let advice = "a `.cert` is a client certificate, an authority's name ends in `.crt`";
+        unusable(path, format!("cannot read its key {key}: {error}; {advice}"))
+    })?;
+    let key = provider.key_provider.load_private_key(key).map_err(|error| unusable(path, error))?;
+    let client = CertifiedKey::new(chain, key);
+    // Other errors mean only that rustls cannot compare them, as for X.509 version 1.
+    if client.keys_match() == Err(InconsistentKeys::KeyMismatch.into()) {
+        return Err(unusable(path, format!("{} is not its key", key_path.display())));
+    }
+    Ok(Arc::new(client))
+}
+
+/// Sorted; none if the directory does not exist.
+fn files(directory: &Path, extension: &str) -> Vec<PathBuf> {
+    let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
+    let mut paths: Vec<PathBuf> = entries.map(|entry| entry.path()).collect();
+    paths.retain(|path| path.extension().is_some_and(|found| found == extension));
+    paths.sort_unstable();
+    paths
+}
+
+fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, RegistryError> {
+    CertificateDer::pem_file_iter(path)
+        .and_then(Iterator::collect)
+        .map_err(|error| unusable(path, error))
+}
+
+fn unusable(path: &Path, reason: impl ToString) -> RegistryError {
+    RegistryError::Certificate { path: path.to_owned(), reason: reason.to_string() }
 }

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 
-fn named(registry: &str) -> Repository {
+pub(super) fn named(registry: &str) -> Repository {
     let path = "library/app".to_owned();
     Repository { registry: registry.to_owned(), path, name: "app".to_owned() }
 }
@@ -144,7 +144,7 @@ fn server_config(files: &TlsFiles) -> ServerConfig {
 }
 
 /// A proxy that leads every connection to `target`; answers its address.
-async fn tunnel(target: String) -> String {
+pub(super) async fn tunnel(target: String) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     actix_rt::spawn(async move {
