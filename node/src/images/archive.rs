@@ -117,6 +117,7 @@ impl Archive {
                 }
                 TarKind::Symlink(target) => {
                     let directory = name.rsplit_once('/').map_or("", |(directory, _)| directory);
+                    let directory = if target.starts_with(b"/") { "" } else { directory };
                     Member::Alias(normal(directory, &String::from_utf8_lossy(&target)))
                 }
                 TarKind::Directory

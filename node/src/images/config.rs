@@ -60,8 +60,15 @@ pub fn describe(document: Vec<u8>) -> Result<Described, LoadError> {
         String::from_utf8(document).map_err(|_| refuse("is not written in UTF-8".into()))?;
     let parsed: Document = serde_json::from_str(&document)
         .map_err(|error| refuse(format!("cannot be understood: {error}")))?;
-    let architecture = parsed.architecture.unwrap_or_default();
-    let os = parsed.os.unwrap_or_default();
+    // Docker takes an image that states no platform for its own. Without `rootfs` it is no image.
+    let stated = |field: Option<String>, ours: &str| {
+        let field = field.filter(|field| !field.is_empty());
+        field.or_else(|| parsed.rootfs.as_ref().map(|_| ours.to_owned())).unwrap_or_default()
+    };
+    let (mut architecture, os) = (stated(parsed.architecture, "amd64"), stated(parsed.os, "linux"));
+    if ["x86_64", "x86-64"].contains(&architecture.as_str()) {
+        architecture = "amd64".to_owned();
+    }
     if architecture != "amd64" || os != "linux" {
         return Err(LoadError::Platform {
             image: id.short(),
@@ -130,6 +137,17 @@ mod tests {
             "architecture": "amd64", "os": "linux", "rootfs": { "diff_ids": layers },
         }));
         assert_eq!(described.map(|described| described.layers.len()), Ok(5_000));
+    }
+
+    #[test]
+    fn a_platform_that_is_left_out_or_spelled_as_uname_does_is_ours() {
+        for architecture in [None, Some(""), Some("x86_64")] {
+            let described =
+                check(serde_json::json!({ "architecture": architecture, "rootfs": {} }));
+            let config = described.unwrap().config;
+            assert_eq!((&config.os[..], &config.architecture[..]), ("linux", "amd64"));
+        }
+        assert!(check(serde_json::json!({})).is_err());
     }
 
     #[test]

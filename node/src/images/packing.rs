@@ -3,12 +3,12 @@
 //!
 //! Promises: to unpack them takes bounded memory, whatever they claim to need.
 
-use bzip2::bufread::MultiBzDecoder;
-use flate2::read::MultiGzDecoder;
+use bzip2::bufread::BzDecoder;
+use flate2::bufread::GzDecoder;
 use lzma_rust2::XzReader;
 use ruzstd::decoding::{FrameDecoder, StreamingDecoder};
 use serde::{Deserialize, Serialize};
-use std::io::{self, BufReader, Read};
+use std::io::{self, BufRead, BufReader, Read};
 
 const BUFFER: usize = 256 << 10;
 /// Magic of frames that are no data, but for its last digit.
@@ -37,6 +37,9 @@ pub enum Packing {
 impl Packing {
     /// Of what starts like this.
     pub fn of(start: &[u8]) -> Packing {
+        if start.first_chunk().is_some_and(|magic| u32::from_le_bytes(*magic) & !0xf == SKIPPED) {
+            return Packing::Zstd;
+        }
         let found = MAGICS.iter().find(|(_, magic)| start.starts_with(magic));
         found.map_or(Packing::Plain, |(packing, _)| *packing)
     }
@@ -55,15 +58,58 @@ impl Packing {
         let source = BufReader::with_capacity(BUFFER, source);
         match self {
             Packing::Plain => Box::new(source),
-            Packing::Gzip => Box::new(MultiGzDecoder::new(source)),
+            Packing::Gzip => Box::new(Streams::new(source, GzDecoder::new, GzDecoder::into_inner)),
             Packing::Zstd => Box::new(Zstd::Between(source)),
             Packing::Xz => {
                 let reader = XzReader::new_mem_limit(source, true, XZ_MEMORY_KIB);
                 // It takes an empty read for the end of a block; a buffer hands none on.
                 Box::new(BufReader::with_capacity(BUFFER, reader))
             }
-            Packing::Bzip2 => Box::new(MultiBzDecoder::new(source)),
+            Packing::Bzip2 => Box::new(Streams::new(source, BzDecoder::new, BzDecoder::into_inner)),
         }
+    }
+}
+
+/// All gzip or bzip2 streams of a file, one after the other.
+struct Streams<R, D> {
+    /// `None` after the last.
+    decoder: Option<D>,
+    open: fn(R) -> D,
+    close: fn(D) -> R,
+}
+
+impl<R, D> Streams<R, D> {
+    fn new(source: R, open: fn(R) -> D, close: fn(D) -> R) -> Self {
+        Streams { decoder: Some(open(source)), open, close }
+    }
+}
+
+impl<R: BufRead, D: Read> Read for Streams<R, D> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        while let Some(decoder) = self.decoder.as_mut().filter(|_| !buffer.is_empty()) {
+            let count = decoder.read(buffer)?;
+            if count > 0 {
+                return Ok(count);
+            }
+            if let Some(mut source) = self.decoder.take().map(self.close)
+                && has_more(&mut source)?
+            {
+                self.decoder = Some((self.open)(source));
+            }
+        }
+        Ok(0)
+    }
+}
+
+/// Skips the zeros with which bsdtar and tape tools pad their output to whole blocks.
+fn has_more(source: &mut impl BufRead) -> io::Result<bool> {
+    loop {
+        let buffered = source.fill_buf()?;
+        let zeros = buffered.iter().take_while(|byte| **byte == 0).count();
+        if zeros == 0 {
+            return Ok(!buffered.is_empty());
+        }
+        source.consume(zeros);
     }
 }
 
@@ -78,7 +124,7 @@ enum Zstd<R: Read> {
 /// The first bytes were looked at before.
 type Frame<R> = io::Chain<io::Cursor<[u8; 4]>, R>;
 
-impl<R: Read> Read for Zstd<R> {
+impl<R: BufRead> Read for Zstd<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         if buffer.is_empty() {
             return Ok(0);
@@ -100,12 +146,12 @@ impl<R: Read> Read for Zstd<R> {
 }
 
 /// What stands between two frames, or behind the last.
-fn begin<R: Read>(mut source: R) -> io::Result<Zstd<R>> {
-    let mut start = [0; 4];
-    if source.read(&mut start[..1])? == 0 {
+fn begin<R: BufRead>(mut source: R) -> io::Result<Zstd<R>> {
+    if !has_more(&mut source)? {
         return Ok(Zstd::Over);
     }
-    source.read_exact(&mut start[1..])?;
+    let mut start = [0; 4];
+    source.read_exact(&mut start)?;
     if u32::from_le_bytes(start) & !0xf == SKIPPED {
         // Holds something for other readers.
         let mut length = [0; 4];
@@ -153,6 +199,24 @@ mod tests {
         }
         let greedy = unpack(&hex::decode(GREEDY_XZ).unwrap()).unwrap_err();
         assert_eq!(greedy.kind(), io::ErrorKind::OutOfMemory);
+    }
+
+    #[test]
+    fn zeros_may_follow_the_last_stream_but_nothing_else() {
+        let zstd = compress_to_vec(&b"one two"[..], CompressionLevel::Fastest);
+        let gzip = crate::images::tests::gzip(b"one two");
+        for packed in [gzip, zstd, hex::decode(BZIP2).unwrap(), hex::decode(XZ).unwrap()] {
+            let padded = [&packed[..], &packed, &[0; 1000]].concat();
+            assert_eq!(unpack(&padded).unwrap(), "one twoone two");
+            assert!(unpack(&[&padded[..], b"not compressed at all"].concat()).is_err());
+        }
+    }
+
+    #[test]
+    fn zstd_may_begin_with_a_skippable_frame() {
+        let frame = compress_to_vec(&b"one two"[..], CompressionLevel::Fastest);
+        let whole = [&SKIPPED.to_le_bytes()[..], &[1, 0, 0, 0, 9], &frame].concat();
+        assert_eq!(unpack(&whole).unwrap(), "one two");
     }
 
     #[test]

@@ -64,20 +64,27 @@ pub struct Records {
     numbers: Vec<u64>,
     pub size: Option<u64>,
     pub name: Option<Vec<u8>>,
-    /// The map stands at the front of the data.
-    pub in_data: bool,
-    pub any: bool,
+    major: Option<u64>,
+    minor: Option<u64>,
+}
+
+/// Where a file's map is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum MapPlace {
+    Records,
+    /// At the front of the data.
+    Data,
 }
 
 impl Records {
     /// `key` is what follows `GNU.sparse.`; `None` if the value is none.
     pub fn take(&mut self, key: &[u8], value: &[u8]) -> Option<()> {
-        self.any = true;
         let number = || std::str::from_utf8(value).ok()?.parse::<u64>().ok();
         match key {
             b"name" => self.name = Some(value.to_vec()),
             b"size" | b"realsize" => self.size = Some(number()?),
-            b"major" => self.in_data = number()? == 1,
+            b"major" => self.major = Some(number()?),
+            b"minor" => self.minor = Some(number()?),
             b"offset" | b"numbytes" => self.numbers.push(number()?),
             b"map" => {
                 let text = std::str::from_utf8(value).ok()?;
@@ -89,9 +96,14 @@ impl Records {
         Some(())
     }
 
-    /// In numbers.
-    pub fn length(&self) -> usize {
-        self.numbers.len()
+    /// `None` for a plain file, which one in an unknown version is taken for, as in Go.
+    pub fn map_place(&self) -> Option<MapPlace> {
+        match (self.major, self.minor) {
+            (Some(1), Some(0)) => Some(MapPlace::Data),
+            (Some(0), Some(0 | 1)) => Some(MapPlace::Records),
+            (None, None) if !self.numbers.is_empty() => Some(MapPlace::Records),
+            _ => None,
+        }
     }
 
     pub fn parts(&self) -> Option<Vec<(u64, u64)>> {

@@ -348,7 +348,11 @@ async fn members_that_are_links_to_members_are_found() {
     let mut members = docker_members(std::slice::from_ref(&layer), "test:1");
     let name = format!("{}.tar", sha(&layer));
     let content = members.remove(&name).unwrap();
-    let mut entries = vec![file("real/layer.tar", &content), symlink(&name, "./real/layer.tar")];
+    let mut entries = vec![
+        file("real/layer.tar", &content),
+        symlink("other/layer.tar", "/real/layer.tar"),
+        symlink(&name, "./other/layer.tar"),
+    ];
     entries.extend(members.iter().map(|(name, data)| file(name, data)));
     store().load(&tar_of(&entries)).await.unwrap();
 }

@@ -24,6 +24,8 @@ const WHITEOUT: &[u8] = b".wh.";
 const OPAQUE: &[u8] = b".wh..wh..opq";
 /// Marks of an older union file system that mean nothing here.
 const FOREIGN_MARK: &[u8] = b".wh..wh.";
+/// Where aufs keeps the files that have several hard links.
+const AUFS_LINKS: &[u8] = b".wh..wh.plnk";
 
 /// Why layers are not a file system.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -38,8 +40,6 @@ pub enum TreeError {
     Loop(String),
     #[error("hard link `{link}` names `{target}`, which is not there")]
     LinkTarget { link: String, target: String },
-    #[error("the image's root is no directory")]
-    Root,
     #[error("the image has more than 4,194,304 names, or they take more than 256 MiB")]
     TooMany,
 }
@@ -76,12 +76,15 @@ pub struct Tree {
     hidden: (usize, BTreeSet<Vec<u8>>),
     /// Entries that were laid, and bytes of their words: an image may have one layer many times.
     laid: (usize, usize),
+    /// Inodes of the files in [`AUFS_LINKS`]: they have no name until a hard link gives them one.
+    aufs_links: BTreeMap<Vec<u8>, usize>,
 }
 
 impl Default for Tree {
     fn default() -> Self {
         let (names, inodes, hidden) = (BTreeMap::new(), Vec::new(), (0, BTreeSet::new()));
-        let mut tree = Tree { names, bytes: 0, inodes, hidden, laid: (0, 0) };
+        let aufs_links = BTreeMap::new();
+        let mut tree = Tree { names, bytes: 0, inodes, hidden, laid: (0, 0), aufs_links };
         tree.insert(Vec::new(), directory(0), Source { layer: 0, ordinal: u64::MAX });
         tree
     }
@@ -96,8 +99,17 @@ impl Tree {
         }
         let parts = parts(&entry.path)?;
         let Some((last, parents)) = parts.split_last() else {
-            return self.lay_root(entry, source);
+            // Docker skips anything else that claims to be the root.
+            if entry.kind == TarKind::Directory {
+                self.insert(Vec::new(), entry, source);
+            }
+            return Ok(());
         };
+        if parents == [AUFS_LINKS] && entry.kind == TarKind::File {
+            self.aufs_links.insert(last.to_vec(), self.inodes.len());
+            self.inodes.push(Inode { entry, source });
+            return Ok(());
+        }
         if parents.iter().any(|part| part.starts_with(FOREIGN_MARK)) {
             return Ok(());
         }
@@ -162,14 +174,6 @@ impl Tree {
         self.names.get(path).map(|name| name.inode)
     }
 
-    fn lay_root(&mut self, entry: TarEntry, source: Source) -> Result<(), TreeError> {
-        if entry.kind != TarKind::Directory {
-            return Err(TreeError::Root);
-        }
-        self.insert(Vec::new(), entry, source);
-        Ok(())
-    }
-
     /// A directory over a directory changes its attributes and keeps what is in it.
     fn lay_directory(&mut self, path: Vec<u8>, entry: TarEntry, source: Source) {
         if !self.is_directory(&path) {
@@ -201,6 +205,9 @@ impl Tree {
         let parts = parts(target)?;
         let missing = || TreeError::LinkTarget { link: show(link), target: show(target) };
         let (last, parents) = parts.split_last().ok_or_else(missing)?;
+        if parents == [AUFS_LINKS] {
+            return self.aufs_links.get(*last).copied().ok_or_else(missing);
+        }
         let parent = self.resolve(parents).ok_or_else(|| TreeError::Loop(show(target)))?;
         let name = self.names.get(&join(&parent, last)).ok_or_else(missing)?;
         if self.inodes[name.inode].entry.kind == TarKind::Directory {
@@ -242,13 +249,13 @@ impl Tree {
         Some(path)
     }
 
-    /// Directories that no layer lists are made as any unpacker makes them. Fails where something else has a
-    /// name of theirs.
+    /// Directories that no layer lists are made as any unpacker makes them. One replaces a file of a lower
+    /// layer, as in an overlay. Fails where a file of its own layer has its name.
     pub fn make_directories(&mut self, path: &[u8], source: Source, mtime: u64) -> Result<(), ()> {
         let mut missing = Vec::new();
         let mut above = path;
         while !above.is_empty() && !self.is_directory(above) {
-            if self.names.contains_key(above) {
+            if self.names.get(above).is_some_and(|name| name.layer == source.layer) {
                 return Err(());
             }
             missing.push(above);

@@ -14,7 +14,7 @@ pub struct TarEntry {
     pub gid: u64,
     /// Seconds since 1970.
     pub mtime: u64,
-    /// Names and values, in the stream's order.
+    /// Names and values.
     pub xattrs: Vec<(Vec<u8>, Vec<u8>)>,
 }
 
@@ -51,6 +51,6 @@ impl TarEntry {
     }
 }
 
-pub(super) fn attributes(of: &[(Vec<u8>, Vec<u8>)]) -> usize {
+fn attributes(of: &[(Vec<u8>, Vec<u8>)]) -> usize {
     of.iter().map(|(name, value)| name.len() + value.len()).sum()
 }

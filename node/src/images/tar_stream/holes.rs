@@ -1,16 +1,20 @@
 //! Reads the map of a file with holes, from wherever its form of tar keeps it.
 
-use super::{BLOCK, MAP_MAX, TarError, TarStream, number, read_some};
-use crate::images::sparse::{Records, Sparse, pairs};
+use super::header::{Header, number};
+use super::{BLOCK, MAP_MAX, TarError, TarStream, read_some};
+use crate::images::sparse::{MapPlace, Records, Sparse, pairs};
 use std::io::Read;
-use tar::Header;
 
 impl<R: Read> TarStream<R> {
     /// The map of an old GNU header: four parts in it, the rest in blocks behind it.
     pub(super) fn old_map(&mut self, header: &Header) -> Result<(), TarError> {
-        let bytes = header.as_bytes();
+        let bytes = &header.0;
         let wrong = || self.field("map of holes");
-        let read = |block: &[u8]| -> Option<Vec<u64>> { block.chunks(12).map(number).collect() };
+        let number = |field: &[u8]| u64::try_from(number(field)?).ok();
+        let read = |block: &[u8]| -> Option<Vec<u64>> {
+            let parts = block.chunks(24).take_while(|part| part[0] != 0);
+            parts.flat_map(|part| part.chunks(12)).map(number).collect()
+        };
         let mut numbers = read(&bytes[386..482]).ok_or_else(wrong)?;
         let size = number(&bytes[483..495]).ok_or_else(wrong)?;
         let mut more = bytes[482] != 0;
@@ -30,14 +34,15 @@ impl<R: Read> TarStream<R> {
             }
             more = block[504] != 0;
         }
-        self.set_holes(pairs(&numbers), Some(size))
+        self.set_holes(pairs(&numbers), size)
     }
 
     /// The map in PAX records, or at the front of the data: a count, then offsets and lengths, each on
     /// a line of its own.
     pub(super) fn pax_map(&mut self, records: &Records) -> Result<(), TarError> {
-        if !records.in_data {
-            return self.set_holes(records.parts(), records.size);
+        let size = records.size.unwrap_or(self.data_left);
+        if records.map_place() == Some(MapPlace::Records) {
+            return self.set_holes(records.parts(), size);
         }
         let mut numbers: Vec<u64> = Vec::new();
         let mut digits = Vec::new();
@@ -55,7 +60,7 @@ impl<R: Read> TarStream<R> {
                 digits.clear();
                 let wanted = numbers[0].saturating_mul(2).saturating_add(1);
                 if numbers.len() as u64 == wanted {
-                    return self.set_holes(pairs(&numbers[1..]), records.size);
+                    return self.set_holes(pairs(&numbers[1..]), size);
                 }
             }
             if digits.len() > 20 || numbers.len() > MAP_MAX {
@@ -64,12 +69,8 @@ impl<R: Read> TarStream<R> {
         }
     }
 
-    fn set_holes(
-        &mut self,
-        parts: Option<Vec<(u64, u64)>>,
-        size: Option<u64>,
-    ) -> Result<(), TarError> {
-        let sparse = parts.zip(size).and_then(|(parts, size)| {
+    fn set_holes(&mut self, parts: Option<Vec<(u64, u64)>>, size: u64) -> Result<(), TarError> {
+        let sparse = parts.and_then(|parts| {
             // Some writers end the map with an empty part at the end of the file.
             Sparse::new(parts.into_iter().filter(|part| part.1 > 0).collect(), size, self.data_left)
         });

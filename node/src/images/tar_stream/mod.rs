@@ -1,27 +1,29 @@
-//! Reads a tar stream entry by entry: ustar, GNU long names and sparse files, PAX records with binary
-//! values.
+//! Reads a tar stream entry by entry, as Go's `archive/tar` does: v7, ustar, star, GNU long names and
+//! sparse files, PAX records with binary values.
 //!
-//! Promises: a damaged or cut stream is an error, never a shorter one; names and attributes are the
-//! bytes that stand there; memory is bounded whatever headers claim; a file with holes reads as one
+//! Promises: a stream that is damaged, or cut within a header or data, is an error; names and attributes
+//! are the bytes that stand there; memory is bounded whatever headers claim; a file with holes reads as one
 //! with zeros. Does not: heed global headers, as Docker does not; look at names (absolute paths and `..`
-//! are for whoever lays files out). Headers are parsed with the `tar` crate; its iterator is not used
-//! because it cuts attribute values at line ends, which file capabilities contain.
+//! are for whoever lays files out). The `tar` crate is not used because it cuts attribute values at line
+//! ends, which file capabilities contain, and refuses headers that Docker accepts.
 
 mod entry;
+mod header;
 mod holes;
+mod pax;
 
 pub use entry::{TarEntry, TarKind};
 
-use super::sparse::{Next, Records, Sparse};
-use entry::attributes;
+use super::sparse::{Next, Sparse};
+use header::{DEVICE_MAJOR, DEVICE_MINOR, GID, Header, MODE, MTIME, SIZE, UID, until_nul};
+use pax::Pax;
 use std::io::{self, Read};
-use tar::{EntryType, Header};
 
 const BLOCK: u64 = 512;
-/// Bound of one extension header in bytes: long names and attributes.
+/// Bound of one extension header in bytes, as in Go: long names and attributes.
 const EXTENSION_MAX: u64 = 1 << 20;
-/// Bytes that name, link and attributes of one entry may take together.
-const WORDS_MAX: usize = 64 << 10;
+/// Bound of an extended attribute's value in bytes, as in Linux.
+const ATTRIBUTE_MAX: usize = 64 << 10;
 /// Bound of a map of holes, in numbers; each part has two.
 const MAP_MAX: usize = 1 << 20;
 
@@ -34,25 +36,20 @@ pub enum TarError {
     Checksum(u64),
     #[error("tar is damaged: {what} of the header at byte {offset} cannot be read")]
     Field { what: &'static str, offset: u64 },
-    #[error("the entry at byte {0} of the tar has more than 64 KiB of names and attributes")]
-    Words(u64),
+    #[error("the entry at byte {0} of the tar has an extended attribute of more than 64 KiB")]
+    Attribute(u64),
     #[error("tar holds `{path}` in a form that is not supported: {form}")]
     Unsupported { path: String, form: String },
     #[error("cannot read the tar")]
     Io(#[source] io::Error),
 }
 
-/// What extension headers say about the entry after them.
+/// What extension headers say about the entry after them. Of each kind the last one counts.
 #[derive(Default)]
 struct Extension {
-    path: Option<Vec<u8>>,
-    link: Option<Vec<u8>>,
-    size: Option<u64>,
-    uid: Option<u64>,
-    gid: Option<u64>,
-    mtime: Option<u64>,
-    xattrs: Vec<(Vec<u8>, Vec<u8>)>,
-    sparse: Records,
+    long_name: Option<Vec<u8>>,
+    long_link: Option<Vec<u8>>,
+    pax: Pax,
 }
 
 pub struct TarStream<R> {
@@ -77,24 +74,19 @@ impl<R: Read> TarStream<R> {
             let Some(header) = self.next_header()? else {
                 return Ok(None);
             };
-            let kind = header.entry_type();
-            if kind.is_gnu_longname() {
-                extension.path = Some(until_nul(&self.extension_data()?));
-            } else if kind.is_gnu_longlink() {
-                extension.link = Some(until_nul(&self.extension_data()?));
-            } else if kind.is_pax_local_extensions() {
-                let data = self.extension_data()?;
-                read_pax(&data, &mut extension).ok_or_else(|| self.field("extension"))?;
-            } else if !kind.is_pax_global_extensions() {
-                return self.entry(&header, extension).map(Some);
-            }
-            // Before the next one: there may be any number of them.
-            let names = [&extension.path, &extension.link].into_iter().flatten().map(Vec::len);
-            if names.sum::<usize>() + attributes(&extension.xattrs) > WORDS_MAX {
-                return Err(TarError::Words(self.position));
-            }
-            if extension.sparse.length() > MAP_MAX {
-                return Err(self.field("map of holes"));
+            match header.type_flag() {
+                b'L' => extension.long_name = self.long_name(&header)?,
+                b'K' => extension.long_link = self.long_name(&header)?,
+                b'x' => {
+                    let pax = Pax::parse(&self.extension_data(&header)?);
+                    extension.pax = pax.ok_or_else(|| self.field("extension"))?;
+                }
+                // To Go a global header is an entry, which uses up the extensions before it.
+                b'g' => {
+                    self.expect_data(self.size(&header)?);
+                    extension = Extension::default();
+                }
+                _ => return self.entry(&header, extension).map(Some),
             }
         }
     }
@@ -108,8 +100,7 @@ impl<R: Read> TarStream<R> {
 
     fn next_header(&mut self) -> Result<Option<Header>, TarError> {
         self.skip_entry()?;
-        let mut header = Header::new_old();
-        let block = header.as_mut_bytes();
+        let mut block = [0; BLOCK as usize];
         let mut filled = 0;
         while filled < block.len() {
             let count = read_some(&mut self.source, &mut block[filled..])?;
@@ -126,13 +117,16 @@ impl<R: Read> TarStream<R> {
         if filled < block.len() {
             return Err(TarError::Truncated(self.position));
         }
-        let old = header.as_old();
-        if number(&old.cksum) != Some(u64::from(checksum(header.as_bytes()))) {
+        let header = Header(block);
+        if !header.has_valid_checksum() {
             return Err(TarError::Checksum(self.position - BLOCK));
         }
-        let size = number(&old.size).ok_or_else(|| self.field("size"))?;
-        self.expect_data(size);
         Ok(Some(header))
+    }
+
+    fn size(&self, header: &Header) -> Result<u64, TarError> {
+        let size = header.number(SIZE).and_then(|size| u64::try_from(size).ok());
+        size.ok_or_else(|| self.field("size"))
     }
 
     fn expect_data(&mut self, size: u64) {
@@ -141,70 +135,77 @@ impl<R: Read> TarStream<R> {
     }
 
     fn entry(&mut self, header: &Header, extension: Extension) -> Result<TarEntry, TarError> {
-        let holes = extension.sparse;
-        let path = holes.name.clone().or(extension.path);
-        let path = path.unwrap_or_else(|| header.path_bytes().into_owned());
-        let link = extension
-            .link
-            .or_else(|| header.link_name_bytes().map(|bytes| bytes.into_owned()))
-            .unwrap_or_default();
-        let unsupported = |form: String| TarError::Unsupported {
-            path: String::from_utf8_lossy(&path).into_owned(),
-            form,
+        let Extension { long_name, long_link, pax } = extension;
+        let is_sparse = pax.sparse.map_place().is_some();
+        let sparse_name = pax.sparse.name.clone().filter(|_| is_sparse);
+        let path = sparse_name.or(long_name).or(pax.path).unwrap_or_else(|| header.path());
+        let link = long_link.or(pax.link).unwrap_or_else(|| header.link());
+        // Only files have data, whatever size the others state.
+        let size = pax.size.map_or_else(|| self.size(header), Ok);
+        let kind = self.kind(header, &path, link, matches!(size, Ok(0)))?;
+        let size = if kind == TarKind::File { size? } else { 0 };
+        let read = |said: Option<i64>, field, what| {
+            said.or_else(|| header.number(field)).ok_or_else(|| self.field(what))
         };
-        let device = || -> Option<(u32, u32)> {
-            // Both ustar and GNU headers have the numbers here.
-            let bytes = header.as_bytes();
-            let part = |from: usize| u32::try_from(number(&bytes[from..from + 8])?).ok();
-            Some((part(329)?, part(337)?))
+        let mode = read(None, MODE, "mode")? as u32 & 0o7777;
+        let (uid, gid) = (owner(read(pax.uid, UID, "user")?), owner(read(pax.gid, GID, "group")?));
+        // Times before 1970 and beyond reason do not stop an image from running.
+        let mtime = pax.mtime.or_else(|| header.number(MTIME)).unwrap_or(0).max(0).unsigned_abs();
+        let xattrs: Vec<_> = pax.xattrs.into_iter().collect();
+        if xattrs.iter().any(|(name, value)| (name.len() + 1).max(value.len()) > ATTRIBUTE_MAX) {
+            return Err(TarError::Attribute(self.position - BLOCK));
+        }
+        self.expect_data(size);
+        if header.type_flag() == b'S' {
+            self.old_map(header)?;
+        } else if is_sparse && kind == TarKind::File {
+            self.pax_map(&pax.sparse)?;
+        }
+        let size = self.sparse.as_ref().map_or(size, |sparse| sparse.size);
+        Ok(TarEntry { path, kind, size, offset: self.position, mode, uid, gid, mtime, xattrs })
+    }
+
+    fn kind(
+        &self,
+        header: &Header,
+        path: &[u8],
+        link: Vec<u8>,
+        is_empty: bool,
+    ) -> Result<TarKind, TarError> {
+        let device = |field| {
+            let number = header.number(field).ok_or_else(|| self.field("device number"));
+            number.map(|number| number as u32)
         };
         // Numbers of types as POSIX and its predecessors have them.
-        let kind = match header.entry_type().as_byte() {
+        Ok(match header.type_flag() {
             // Before ustar, a directory was a file whose name ends in a slash.
-            b'0' | 0 if path.ends_with(b"/") => TarKind::Directory,
+            0 if path.ends_with(b"/") => TarKind::Directory,
+            b'0' if path.ends_with(b"/") && is_empty => TarKind::Directory,
             b'0' | 0 | b'7' | b'S' => TarKind::File,
             b'1' => TarKind::Link(link),
             b'2' => TarKind::Symlink(link),
             b'3' => {
-                let (major, minor) = device().ok_or_else(|| self.field("device number"))?;
-                TarKind::Character { major, minor }
+                TarKind::Character { major: device(DEVICE_MAJOR)?, minor: device(DEVICE_MINOR)? }
             }
-            b'4' => {
-                let (major, minor) = device().ok_or_else(|| self.field("device number"))?;
-                TarKind::Block { major, minor }
-            }
+            b'4' => TarKind::Block { major: device(DEVICE_MAJOR)?, minor: device(DEVICE_MINOR)? },
             b'5' => TarKind::Directory,
             b'6' => TarKind::Fifo,
-            other => return Err(unsupported(format!("type {:?}", char::from(other)))),
-        };
-        let size = if kind == TarKind::File { extension.size.unwrap_or(self.data_left) } else { 0 };
-        self.expect_data(size);
-        self.sparse = None;
-        if header.entry_type() == EntryType::GNUSparse {
-            self.old_map(header)?;
-        } else if holes.any && kind == TarKind::File {
-            self.pax_map(&holes)?;
-        }
-        let size = self.sparse.as_ref().map_or(size, |sparse| sparse.size);
-        let old = header.as_old();
-        let read = |said: Option<u64>, field: &[u8], what| {
-            said.or_else(|| number(field)).ok_or_else(|| self.field(what))
-        };
-        Ok(TarEntry {
-            size,
-            offset: self.position,
-            mode: read(None, &old.mode, "mode")? as u32 & 0o7777,
-            uid: read(extension.uid, &old.uid, "user")?,
-            gid: read(extension.gid, &old.gid, "group")?,
-            // Times before 1970 and beyond reason do not stop an image from running.
-            mtime: extension.mtime.or_else(|| number(&old.mtime)).unwrap_or(0),
-            xattrs: extension.xattrs,
-            path,
-            kind,
+            other => {
+                let path = String::from_utf8_lossy(path).chars().take(200).collect();
+                let form = format!("type {:?}", char::from(other));
+                return Err(TarError::Unsupported { path, form });
+            }
         })
     }
 
-    fn extension_data(&mut self) -> Result<Vec<u8>, TarError> {
+    /// `None` if it is empty.
+    fn long_name(&mut self, header: &Header) -> Result<Option<Vec<u8>>, TarError> {
+        let name = until_nul(&self.extension_data(header)?).to_vec();
+        Ok(Some(name).filter(|name| !name.is_empty()))
+    }
+
+    fn extension_data(&mut self, header: &Header) -> Result<Vec<u8>, TarError> {
+        self.expect_data(self.size(header)?);
         if self.data_left > EXTENSION_MAX {
             return Err(self.field("extension's length"));
         }
@@ -218,12 +219,13 @@ impl<R: Read> TarStream<R> {
     }
 
     fn skip_entry(&mut self) -> Result<(), TarError> {
-        let left = self.data_left + self.padding;
+        let (data, left) = (self.data_left, self.data_left.saturating_add(self.padding));
         let skipped =
             io::copy(&mut (&mut self.source).take(left), &mut io::sink()).map_err(TarError::Io)?;
         self.position += skipped;
         (self.data_left, self.padding, self.sparse) = (0, 0, None);
-        if skipped < left {
+        // Some writers end the stream with the data of the last file.
+        if skipped < data {
             return Err(TarError::Truncated(self.position));
         }
         Ok(())
@@ -269,64 +271,16 @@ fn read_some(source: &mut impl Read, buffer: &mut [u8]) -> Result<usize, TarErro
     }
 }
 
-/// Sum of all bytes, those of the checksum itself counted as spaces.
-fn checksum(block: &[u8; 512]) -> u32 {
-    let plain: u32 = block.iter().map(|byte| u32::from(*byte)).sum();
-    let field: u32 = block[148..156].iter().map(|byte| u32::from(*byte)).sum();
-    plain - field + 8 * 32
-}
-
-/// A field of a header: octal digits, or base 256 behind a set first bit; nothing at all is zero.
-fn number(field: &[u8]) -> Option<u64> {
-    if field.first().is_some_and(|byte| *byte == 0x80) {
-        let (high, low) = field.split_at(field.len().saturating_sub(8));
-        let small = high.iter().skip(1).all(|byte| *byte == 0);
-        // In a field of eight bytes the mark itself is the topmost.
-        let fold = |sum: u64, byte: &u8| sum << 8 | u64::from(*byte);
-        return small.then(|| low.iter().fold(0, fold) & !(0x80 << 56));
+/// The owner that a file has after Docker passed this id to `lchown`: the kernel takes 32 bits, and
+/// -1 leaves the file to root.
+fn owner(id: i64) -> u64 {
+    match id as u32 {
+        u32::MAX => 0,
+        id => id.into(),
     }
-    let text = std::str::from_utf8(field).ok()?;
-    let digits = text.trim_matches(['\0', ' ']);
-    let digits = digits.split(['\0', ' ']).next().unwrap_or_default();
-    if digits.is_empty() { Some(0) } else { u64::from_str_radix(digits, 8).ok() }
-}
-
-fn until_nul(bytes: &[u8]) -> Vec<u8> {
-    bytes.split(|byte| *byte == 0).next().unwrap_or_default().to_vec()
-}
-
-/// Records of the form `length key=value\n`, where the length counts all of it; `None` if they are
-/// not.
-fn read_pax(mut data: &[u8], extension: &mut Extension) -> Option<()> {
-    while !data.is_empty() {
-        let space = data.iter().position(|byte| *byte == b' ')?;
-        let length: usize = std::str::from_utf8(&data[..space]).ok()?.parse().ok()?;
-        if length <= space + 1 || length > data.len() || data[length - 1] != b'\n' {
-            return None;
-        }
-        let record = &data[space + 1..length - 1];
-        data = &data[length..];
-        let equals = record.iter().position(|byte| *byte == b'=')?;
-        let (key, value) = (&record[..equals], &record[equals + 1..]);
-        let text = || std::str::from_utf8(value).ok();
-        match key {
-            b"path" => extension.path = Some(value.to_vec()),
-            b"linkpath" => extension.link = Some(value.to_vec()),
-            b"size" => extension.size = Some(text()?.parse().ok()?),
-            b"uid" => extension.uid = Some(text()?.parse().ok()?),
-            b"gid" => extension.gid = Some(text()?.parse().ok()?),
-            b"mtime" => extension.mtime = text()?.split('.').next()?.parse().ok(),
-            _ => {
-                if let Some(name) = key.strip_prefix(b"SCHILY.xattr.") {
-                    extension.xattrs.push((name.to_vec(), value.to_vec()));
-                } else if let Some(key) = key.strip_prefix(b"GNU.sparse.") {
-                    extension.sparse.take(key, value)?;
-                }
-            }
-        }
-    }
-    Some(())
 }
 
 #[cfg(test)]
 mod tests;
+#[cfg(test)]
+mod variant_tests;

@@ -1,9 +1,12 @@
 //! Tar streams, whole, damaged and made up.
 
+use super::header::number;
+use super::variant_tests::set_checksum;
 use super::*;
 use crate::images::tar_out::{TarWriter, entry};
+use tar::{EntryType, Header};
 
-fn read_all(bytes: &[u8]) -> Result<Vec<(TarEntry, Vec<u8>)>, TarError> {
+pub(super) fn read_all(bytes: &[u8]) -> Result<Vec<(TarEntry, Vec<u8>)>, TarError> {
     let mut stream = TarStream::new(bytes);
     let mut all = Vec::new();
     while let Some(entry) = stream.next_entry()? {
@@ -94,10 +97,18 @@ fn a_tar_of_another_writer_is_read_with_its_long_names() {
 #[test]
 fn a_cut_in_the_middle_of_an_entry_is_an_error() {
     let whole = sample();
-    let borders: Vec<u64> = read_all(&whole).unwrap().iter().map(|(e, _)| e.offset).collect();
+    let entries = read_all(&whole).unwrap();
     for cut in 1..whole.len() - 1024 {
         if let Ok(read) = read_all(&whole[..cut]) {
-            assert!(read.len() < borders.len() && cut % 512 == 0, "cut at {cut}");
+            assert!(read.len() < entries.len() && entries.starts_with(&read), "cut at {cut}");
+            let padding = &whole[cut..cut.next_multiple_of(512)];
+            assert!(padding.iter().all(|byte| *byte == 0), "cut at {cut}");
+        }
+    }
+    for (entry, data) in &entries {
+        let header = entry.offset as usize - 512;
+        for cut in header + 1..entry.offset as usize + data.len() {
+            assert!(read_all(&whole[..cut]).is_err(), "cut at {cut}");
         }
     }
 }
@@ -119,7 +130,10 @@ fn numbers_are_read_in_every_form_that_writers_use() {
     assert_eq!(number(&[0; 8]), Some(0));
     assert_eq!(number(b"\x80\0\0\0\0\x2d\xc6\xc0"), Some(3_000_000));
     assert_eq!(number(b"\x80\0\0\0\0\0\0\x03\0\0\0\0"), Some(3 << 32));
-    assert_eq!(number(b"\xff\xff\xff\xff\xff\xff\xff\xff"), None);
+    assert_eq!(number(b"\xff\xff\xff\xff\xff\xff\xff\xff"), Some(-1));
+    assert_eq!(number(b"\x81\0\0\0\0\0\0\0"), Some(1 << 56));
+    assert_eq!(number(b"\x80\x01\0\0\0\0\0\0\0\0\0\0"), None);
+    assert_eq!(number(b"644\0\xff\xfe"), Some(0o644));
     assert_eq!(number(b"9999"), None);
 }
 
@@ -137,8 +151,7 @@ proptest::proptest! {
         if mended {
             // With true checksums the fields behind them are read too.
             for block in bytes.chunks_exact_mut(512) {
-                let sum = checksum(&<[u8; 512]>::try_from(&*block).unwrap());
-                block[148..156].copy_from_slice(format!("{sum:06o}\0 ").as_bytes());
+                set_checksum(block, i64::from);
             }
         }
         if let Ok(entries) = read_all(&bytes) {
@@ -179,7 +192,7 @@ fn what_is_said_of_one_entry_is_bounded_however_many_headers_say_it() {
     // Its extension twice, before the entry itself.
     let entry_at = once.len() - 3 * 512;
     let twice = [&once[..entry_at], &once].concat();
-    assert!(matches!(read_all(&twice), Err(TarError::Words(_))));
+    assert_eq!(read_all(&twice).unwrap()[0].0.xattrs, wordy.xattrs);
 }
 
 #[test]

@@ -108,7 +108,6 @@ fn names_that_lead_astray_are_refused() {
     assert!(matches!(refused(&[("a", link("b"))]), TreeError::LinkTarget { .. }));
     assert!(matches!(refused(&[("d", DIRECTORY), ("a", link("d"))]), TreeError::LinkTarget { .. }));
     assert!(matches!(refused(&[("f", FILE), ("f/x", FILE)]), TreeError::BelowFile(_)));
-    assert!(matches!(refused(&[(".", FILE)]), TreeError::Root));
     let circle: &[_] = &[("a", symlink("b")), ("b", symlink("a")), ("a/x", FILE)];
     assert!(matches!(refused(circle), TreeError::Loop(_)));
     let long = "x".repeat(256);
@@ -149,6 +148,28 @@ fn marks_of_older_unions_are_dropped() {
     let foreign: &[_] =
         &[(".wh..wh.aufs", FILE), (".wh..wh.plnk/1.2", FILE), ("a", FILE), (".wh.", FILE)];
     assert_eq!(check(&[foreign]), ["a@0"]);
+}
+
+#[test]
+fn a_hard_link_into_the_link_directory_of_aufs_gets_its_file() {
+    let target = || link(".wh..wh.plnk/1.2");
+    let layer: &[_] = &[("./.wh..wh.plnk/1.2", FILE), ("a", target()), ("b", target())];
+    assert_eq!(check(&[layer]), ["a@0", "b@0"]);
+    let tree = lay(&[layer]).unwrap();
+    assert_eq!(tree.inode(b"a"), tree.inode(b"b"));
+    assert_eq!(tree.inodes[tree.inode(b"a").unwrap()].source.ordinal, 0);
+    assert!(matches!(lay(&[&layer[1..]]).unwrap_err(), TreeError::LinkTarget { .. }));
+}
+
+#[test]
+fn an_implied_directory_replaces_a_file_of_a_lower_layer() {
+    assert_eq!(check(&[&[("f", FILE)], &[("f/d/x", FILE)]]), ["f@1", "f/d@1", "f/d/x@1"]);
+}
+
+#[test]
+fn a_root_that_is_no_directory_is_skipped() {
+    let tree = lay(&[&[("a", FILE), (".", FILE), ("/", symlink("a"))]]).unwrap();
+    assert!(tree.is_directory(b"") && tree.inode(b"a").is_some());
 }
 
 #[test]

@@ -1,0 +1,64 @@
+//! The records of one PAX extended header. Pure.
+
+use crate::images::sparse::Records;
+use std::collections::BTreeMap;
+
+/// What it overrides in the next entry.
+#[derive(Default)]
+pub struct Pax {
+    pub path: Option<Vec<u8>>,
+    pub link: Option<Vec<u8>>,
+    pub size: Option<u64>,
+    pub uid: Option<i64>,
+    pub gid: Option<i64>,
+    pub mtime: Option<i64>,
+    pub xattrs: BTreeMap<Vec<u8>, Vec<u8>>,
+    pub sparse: Records,
+}
+
+impl Pax {
+    /// Records have the form `length key=value\n`, where the length counts the whole record.
+    /// `None` if one is malformed.
+    pub fn parse(mut data: &[u8]) -> Option<Pax> {
+        let mut pax = Pax::default();
+        while !data.is_empty() {
+            let space = data.iter().position(|byte| *byte == b' ')?;
+            let length: usize = decimal(&data[..space])?;
+            if length <= space + 1 || length > data.len() || data[length - 1] != b'\n' {
+                return None;
+            }
+            let record = &data[space + 1..length - 1];
+            data = &data[length..];
+            let equals = record.iter().position(|byte| *byte == b'=')?;
+            pax.set(&record[..equals], &record[equals + 1..])?;
+        }
+        Some(pax)
+    }
+
+    fn set(&mut self, key: &[u8], value: &[u8]) -> Option<()> {
+        if let Some(name) = key.strip_prefix(b"SCHILY.xattr.") {
+            self.xattrs.insert(name.to_vec(), value.to_vec());
+            return Some(());
+        }
+        match key {
+            // The header's own field stays in force.
+            _ if value.is_empty() => {}
+            b"path" => self.path = Some(value.to_vec()),
+            b"linkpath" => self.link = Some(value.to_vec()),
+            b"size" => self.size = Some(decimal(value)?),
+            b"uid" => self.uid = Some(decimal(value)?),
+            b"gid" => self.gid = Some(decimal(value)?),
+            b"mtime" => self.mtime = value.split(|byte| *byte == b'.').next().and_then(decimal),
+            _ => {
+                if let Some(key) = key.strip_prefix(b"GNU.sparse.") {
+                    self.sparse.take(key, value)?;
+                }
+            }
+        }
+        Some(())
+    }
+}
+
+fn decimal<T: std::str::FromStr>(text: &[u8]) -> Option<T> {
+    std::str::from_utf8(text).ok()?.parse().ok()
+}
