@@ -6,8 +6,8 @@
 //! says is refused with that member's name; of one image for several platforms the one that fits our guests
 //! best is taken.
 
-use super::LoadError;
 use super::archive::{Archive, DEPTH_MAX};
+use super::{LoadError, config};
 use crate::registry::{Fit, PlatformOf};
 use berth_model::reference::ImageName;
 use serde::Deserialize;
@@ -23,17 +23,39 @@ pub struct Candidate {
     pub layers: Vec<String>,
 }
 
+impl Candidate {
+    fn is_foreign(&self) -> bool {
+        matches!(config::describe(self.document.clone()), Err(LoadError::Platform { .. }))
+    }
+}
+
 impl Archive {
-    /// Every image of the archive. One that has both kinds of manifests is read by Docker's, which
-    /// has the names.
+    /// Every image of the archive. Those for other platforms come last, so that their refusal does
+    /// not keep the others from being loaded.
     pub fn candidates(&self) -> Result<Vec<Candidate>, LoadError> {
-        if self.members.contains_key("manifest.json") {
-            self.docker()
-        } else if self.members.contains_key("index.json") {
-            self.oci()
-        } else {
-            Err(LoadError::NoManifest)
+        let has_index = self.members.contains_key("index.json");
+        if !self.members.contains_key("manifest.json") {
+            return if has_index { self.oci() } else { Err(LoadError::NoManifest) };
         }
+        let listed = match self.docker() {
+            Err(LoadError::NoImage) if has_index => return self.oci(),
+            listed => listed?,
+        };
+        let (foreign, mut ours): (Vec<_>, Vec<_>) =
+            listed.into_iter().partition(Candidate::is_foreign);
+        // `manifest.json` has only the platform of the machine that saved the archive.
+        if has_index && !foreign.is_empty() {
+            match self.oci() {
+                Ok(indexed) => {
+                    let indexed = indexed.into_iter().filter(|found| !found.is_foreign());
+                    indexed.for_each(|found| merge(&mut ours, found));
+                }
+                // Ours was not saved. The refusal of the foreign image says that best.
+                Err(LoadError::NoImage | LoadError::Missing(_)) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(with_unserved(ours, foreign))
     }
 
     fn docker(&self) -> Result<Vec<Candidate>, LoadError> {
@@ -46,7 +68,7 @@ impl Archive {
             #[serde(rename = "Layers")]
             layers: Option<Vec<String>>,
         }
-        let images: Vec<Image> = self.json("manifest.json")?;
+        let images = self.json::<Option<Vec<Image>>>("manifest.json")?.unwrap_or_default();
         if images.is_empty() {
             return Err(LoadError::NoImage);
         }
@@ -68,7 +90,7 @@ impl Archive {
 
     fn oci(&self) -> Result<Vec<Candidate>, LoadError> {
         let index: Index = self.json("index.json")?;
-        let mut candidates: Vec<Candidate> = Vec::new();
+        let (mut ours, mut foreign) = (Vec::new(), Vec::new());
         let mut named: BTreeSet<String> = BTreeSet::new();
         for descriptor in best_first(index.manifests) {
             let name = descriptor.reference();
@@ -79,14 +101,15 @@ impl Archive {
             let Some(mut found) = self.manifest(&descriptor, 0)? else {
                 continue;
             };
-            named.extend(name.clone());
-            found.references.extend(name);
-            // A layout lists an image once for each of its names.
-            match candidates.iter_mut().find(|known| known.document == found.document) {
-                Some(known) => known.references.extend(found.references),
-                None => candidates.push(found),
+            found.references.extend(name.clone());
+            if found.is_foreign() {
+                foreign.push(found);
+            } else {
+                named.extend(name);
+                merge(&mut ours, found);
             }
         }
+        let candidates = with_unserved(ours, foreign);
         if candidates.is_empty() {
             return Err(LoadError::NoImage);
         }
@@ -111,6 +134,10 @@ impl Archive {
         let document = self.blob(descriptor)?;
         let manifest: Manifest = parse(&descriptor.digest, &document)?;
         for nested in best_first(manifest.manifests.unwrap_or_default()) {
+            // An index lists all platforms, also those that were not saved.
+            if self.member(&blob_name(&nested.digest)?).is_err() {
+                continue;
+            }
             if let Some(found) = self.manifest(&nested, depth + 1)? {
                 return Ok(Some(found));
             }
@@ -170,6 +197,27 @@ impl Descriptor {
         let named = full.or_else(|| short.filter(|name| name.contains([':', '/'])))?;
         reference(named).ok()
     }
+}
+
+/// An archive lists an image once for each of its names.
+fn merge(candidates: &mut Vec<Candidate>, mut found: Candidate) {
+    match candidates.iter_mut().find(|known| known.document == found.document) {
+        Some(known) => {
+            found.references.retain(|reference| !known.references.contains(reference));
+            known.references.extend(found.references);
+        }
+        None => candidates.push(found),
+    }
+}
+
+/// Appends the foreign images that have a name which none of ours has. One without a name, such as
+/// an attestation, counts only if there is nothing else.
+fn with_unserved(mut ours: Vec<Candidate>, mut foreign: Vec<Candidate>) -> Vec<Candidate> {
+    let served: BTreeSet<&String> = ours.iter().flat_map(|one| &one.references).collect();
+    foreign
+        .retain(|one| ours.is_empty() || one.references.iter().any(|name| !served.contains(name)));
+    ours.append(&mut foreign);
+    ours
 }
 
 /// Those that are or may be for our guests. What fits alike stays in its order.

@@ -26,6 +26,7 @@ mod layers;
 mod manifests;
 mod packing;
 mod pull;
+mod pulled;
 mod push;
 mod recipe;
 mod save;
@@ -60,6 +61,7 @@ use in_work::{InWork, Turn};
 use intake::Intake;
 use layers::ReadLayer;
 use manifests::Candidate;
+use pulled::RecentPulls;
 use std::io;
 use std::sync::Arc;
 use tokio::sync::{Semaphore, mpsc};
@@ -148,6 +150,7 @@ struct Inner {
     /// Images that come from other datastores.
     in_copy: Arc<InWork>,
     registries: Registries,
+    recent: RecentPulls,
     metrics: NodeMetrics,
 }
 
@@ -161,8 +164,9 @@ impl Loader {
         let slots = Arc::new(Semaphore::new(limits.image_loads));
         let pull_slots = Semaphore::new(limits.image_loads);
         let limit = limits.archive_mib << 20;
-        let (in_work, in_copy) = (Arc::default(), Arc::default());
-        let inner = Inner { host, limit, slots, pull_slots, in_work, in_copy, registries, metrics };
+        let (in_work, in_copy, recent) = Default::default();
+        let inner =
+            Inner { host, limit, slots, pull_slots, in_work, in_copy, registries, recent, metrics };
         Loader { inner: Arc::new(inner) }
     }
 
@@ -383,6 +387,8 @@ async fn blocking<T: Send + 'static>(
 mod layer_tests;
 #[cfg(test)]
 mod parsers;
+#[cfg(test)]
+mod platform_tests;
 #[cfg(test)]
 mod tests;
 #[cfg(test)]

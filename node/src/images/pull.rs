@@ -3,11 +3,13 @@
 //! Promises: nothing is believed that does not have its digest; layers come three at a time, and one
 //! whose connection breaks goes on where it stood; what has come of a layer is in the base disk already,
 //! and layers that were on the datastore are put there meanwhile; pulls of one image by one endpoint at
-//! once do the work once; a registry that is slow holds up nobody but the endpoint that named it.
+//! once do the work once; a registry that is slow holds up nobody but the endpoint that named it; an
+//! image that is up to date costs one HEAD request.
 
-use super::base_disk::Disk;
+use super::base_disk::{self, Disk};
 use super::intake::{Intake, Work};
 use super::layers::{self, Label, ReadLayer, StoredLayer};
+use super::pulled::Pulled;
 use super::{
     CancelOnDrop, Inner, LoadError, Loader, Shelf, Watcher, assemble, blocking, collect, config,
     loaded,
@@ -32,6 +34,9 @@ const PIECE: usize = 1 << 20;
 
 /// Layers by the digests that a manifest has of them.
 type ByBlob = BTreeMap<BlobDigest, Arc<ReadLayer>>;
+
+/// An image that is on the datastore.
+type Stored = (config::Described, Vec<ImageLayer>);
 
 /// How a transfer goes on.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -87,23 +92,52 @@ impl Loader {
         let PullOrder { repository, wanted, credentials, .. } = order;
         let session = self.inner.registries.open(&repository, credentials, Purpose::Pull)?;
         let name = &repository.name;
-        let tags = match wanted {
-            Wanted::Digest(digest) => {
-                let (wanted, references) = (digest.to_string(), vec![format!("{name}@{digest}")]);
-                let found = session.manifest(&wanted).await?;
-                let inner = &self.inner;
-                return inner.pull(&session, &shelf, &wanted, found, references, &listener).await;
-            }
-            Wanted::Tag(tag) => vec![tag],
-            Wanted::AllTags => session.tags().await?,
+        let (separator, all) = match wanted {
+            Wanted::Digest(digest) => ('@', vec![digest.to_string()]),
+            Wanted::Tag(tag) => (':', vec![tag]),
+            Wanted::AllTags => (':', session.tags().await?),
         };
-        for tag in tags {
-            let found = session.manifest(&tag).await?;
-            let references = vec![format!("{name}:{tag}"), format!("{name}@{}", found.digest)];
-            self.inner.pull(&session, &shelf, &tag, found, references, &listener).await?;
+        for wanted in all {
+            let (inner, reference) = (&self.inner, format!("{name}{separator}{wanted}"));
+            let key = (shelf.endpoint, reference.clone());
+            let pulling = Told::Pulling { tag: wanted.clone() };
+            let (digest, (described, layers)) =
+                match up_to_date(&session, &shelf, &wanted, inner.recent.get(&key)).await? {
+                    Some(found) => listener.tell(pulling).await.map(|()| found)?,
+                    None => {
+                        let found = session.manifest(&wanted).await?;
+                        listener.tell(pulling).await?;
+                        (found.digest, inner.pull(&session, &shelf, &found, &listener).await?)
+                    }
+                };
+            inner.recent.insert(key, Pulled { digest, image: described.id });
+            let mut references = vec![reference, format!("{name}@{digest}")];
+            references.dedup();
+            listener.tell(Told::Loaded(Box::new(loaded(described, references, layers)))).await?;
         }
         Ok(())
     }
+}
+
+/// The result of the last pull, if the endpoint still has it and the registry has nothing newer.
+async fn up_to_date(
+    session: &Session,
+    shelf: &Shelf,
+    wanted: &str,
+    last: Option<Pulled>,
+) -> Result<Option<(BlobDigest, Stored)>, TransferError> {
+    let Some(Pulled { digest, image }) = last else { return Ok(None) };
+    if !session.is_unchanged(wanted, digest).await? {
+        return Ok(None);
+    }
+    let shelf = shelf.clone();
+    let look = move || {
+        let described =
+            config::describe(base_disk::document(&shelf.datastore, image).ok()?).ok()?;
+        let layers = shelf.image(&described).filter(|_| described.id == image)?;
+        Some((digest, (described, layers)))
+    };
+    Ok(blocking(move || Ok(look())).await?)
 }
 
 impl Inner {
@@ -111,12 +145,9 @@ impl Inner {
         self: &Arc<Self>,
         session: &Session,
         shelf: &Shelf,
-        tag: &str,
-        found: Manifest,
-        references: Vec<String>,
+        found: &Manifest,
         listener: &Listener,
-    ) -> Result<(), TransferError> {
-        listener.tell(Told::Pulling { tag: tag.to_owned() }).await?;
+    ) -> Result<Stored, TransferError> {
         let described = config::describe(session.small_blob(&found.config).await?)?;
         let names: Vec<String> = found.layers.iter().map(|layer| layer.digest.short()).collect();
         let (held, _turn) = match find(shelf, &described).await? {
@@ -152,8 +183,7 @@ impl Inner {
                 layers
             }
         };
-        let image = loaded(described, references, layers);
-        Ok(listener.tell(Told::Loaded(Box::new(image))).await?)
+        Ok((described, layers))
     }
 
     /// Every layer: those that the endpoint has from the datastore, the others from the registry.
@@ -242,7 +272,7 @@ impl Inner {
                     if error.passes() && failures < FAILURES_MAX =>
                 {
                     failures = if download.received > before { 1 } else { failures + 1 };
-                    let seconds = 1 << failures;
+                    let seconds = error.retry_after().map_or(1 << failures, |wait| wait.as_secs());
                     tracing::info!(layer = short, %error, seconds, "a download broke off");
                     listener.layer(&short, LayerStep::Retrying { seconds }).await?;
                     tokio::time::sleep(Duration::from_secs(seconds)).await;

@@ -134,6 +134,7 @@ impl Inner {
                 Ok(()) => break,
                 Err(error) if error.passes() && tries < TRIES => {
                     tracing::info!(layer = short, %error, "an upload broke off; it begins again");
+                    tokio::time::sleep(error.retry_after().unwrap_or_default()).await;
                     tries += 1;
                 }
                 Err(error) => return Err(error.into()),

@@ -118,6 +118,49 @@ async fn an_image_goes_to_a_registry_and_comes_back_the_same() {
 }
 
 #[actix_rt::test]
+async fn an_image_that_is_up_to_date_costs_one_head_request() {
+    let (played, here, there) = (Played::start(), store(), store());
+    let layer = |name| docker(&[tar_of(&[file(name, b"1")])]);
+    let image = here.load(&layer("a")).await.unwrap();
+    here.push(&played, image.id, "1").await;
+    let (first, _) = there.pull(&played, "1").await.unwrap();
+    let gets = || played.count("GET /v2/app/manifests/");
+    let before = played.count("");
+    assert_eq!(there.pull(&played, "1").await.unwrap().0, first);
+    assert_eq!((played.count("") - before, played.count("HEAD /v2/app/manifests/1")), (1, 1));
+
+    let other = Shelf { endpoint: berth_model::EndpointId::from_bytes([8; 16]), ..there.shelf() };
+    there.pull_to(other, &played, "1").await.unwrap();
+    assert_eq!(gets(), 2, "another endpoint has to fetch it");
+    for (status, expected) in [(405, 3), (200, 4)] {
+        played.script("HEAD ", 1, status, None);
+        assert_eq!(there.pull(&played, "1").await.unwrap().0, first);
+        assert_eq!(gets(), expected, "HEAD tells no digest");
+    }
+    collect(&there.datastore, &BTreeSet::new(), Duration::ZERO).unwrap();
+    assert_eq!(there.pull(&played, "1").await.unwrap().0, first);
+    assert_eq!(there.cat(first.id, "a"), b"1");
+    let newer = here.load(&layer("b")).await.unwrap();
+    here.push(&played, newer.id, "1").await;
+    assert_eq!(there.pull(&played, "1").await.unwrap().0.id, newer.id);
+    played.script("/manifests/", 2, 403, None);
+    assert!(there.pull(&played, "1").await.unwrap_err().contains("403"));
+    played.stop().await;
+}
+
+#[actix_rt::test]
+async fn a_layer_is_requested_again_when_the_registry_says() {
+    let (played, here, there) = (Played::start(), store(), store());
+    let image = here.load(&docker(&[tar_of(&[file("a", b"1")])])).await.unwrap();
+    here.push(&played, image.id, "1").await;
+    let layer = StoredLayer::find(&here.datastore, image.layers[0].id).unwrap();
+    played.script(&layer.known_packed().unwrap().0.to_string(), 2, 429, Some(("retry-after", "0")));
+    let (_, told) = there.pull(&played, "1").await.unwrap();
+    assert_eq!(has(&told, &LayerStep::Retrying { seconds: 0 }), 2, "{told:?}");
+    played.stop().await;
+}
+
+#[actix_rt::test]
 async fn a_download_that_breaks_off_goes_on_where_it_stood() {
     let (played, here, there) = (Played::start(), store(), store());
     // Data that does not pack, so that half of it is something.
