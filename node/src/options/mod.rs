@@ -114,8 +114,28 @@ pub struct BackupStoreOptions {
     /// `s3://bucket/folder`, or `file:///directory` of one that is there.
     pub url: String,
     /// Of the object store: where it is, and keys to it.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "scalars_as_text")]
     pub options: BTreeMap<String, String>,
+}
+
+/// object_store takes every option as text, but people write `allow_http = true`.
+fn scalars_as_text<'de, D: serde::Deserializer<'de>>(
+    deserializer: D,
+) -> Result<BTreeMap<String, String>, D::Error> {
+    #[derive(Deserialize)]
+    #[serde(untagged, expecting = "expected a string, a boolean or an integer")]
+    enum Scalar {
+        Text(String),
+        Boolean(bool),
+        Integer(i64),
+    }
+    let text = |scalar| match scalar {
+        Scalar::Text(text) => text,
+        Scalar::Boolean(value) => value.to_string(),
+        Scalar::Integer(value) => value.to_string(),
+    };
+    let scalars = BTreeMap::<String, Scalar>::deserialize(deserializer)?;
+    Ok(scalars.into_iter().map(|(name, scalar)| (name, text(scalar))).collect())
 }
 
 impl fmt::Debug for BackupStoreOptions {

@@ -87,6 +87,15 @@ fn backup_stores_have_names_of_their_own_and_keys_that_no_log_shows() {
 }
 
 #[test]
+fn options_of_a_backup_store_may_be_booleans_and_integers() {
+    let options =
+        serde_json::json!({"allow_http": true, "pool_max_idle_per_host": 4, "region": "a"});
+    let store = serde_json::json!({"name": "vault", "url": "s3://backups", "options": options});
+    let store: BackupStoreOptions = serde_json::from_value(store).unwrap();
+    assert_eq!(Vec::from_iter(store.options.into_values()), ["true", "4", "a"]);
+}
+
+#[test]
 fn what_placement_reads_of_a_host_is_bounded_and_named() {
     let settings = check(|options| {
         options.domain = vec!["zone=a".into(), "rack=r17".into()];

@@ -122,6 +122,19 @@ async fn so_many_snapshots_of_a_series_stay_and_all_others() {
 }
 
 #[actix_rt::test]
+async fn a_backup_succeeds_beside_an_unreadable_one_and_reports_that_retention_failed() {
+    let host = Host::new().await;
+    let disk = made(&host, 1);
+    done(&host, &disk, back_up(1)).await;
+    let list = format!("vault/{}/volume-1/{}.json", EndpointId::SYSTEM, nightly(1));
+    fs::write(host.machine.directory.path().join(list), "junk").unwrap();
+    let work = VolumeWork::BackUp { store: "vault".to_owned(), name: nightly(2), keep: 1 };
+    let note = done(&host, &disk, work).await;
+    let full = format!("a full backup, because {} cannot be read", nightly(1));
+    assert!(note.starts_with(&full) && note.contains("; old backups were not deleted"), "{note}");
+}
+
+#[actix_rt::test]
 async fn a_backup_says_what_it_followed_and_can_be_restored_elsewhere() {
     let host = Host::new().await;
     let disk = made(&host, 1);

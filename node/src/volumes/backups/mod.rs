@@ -3,12 +3,14 @@
 //! ```text
 //! <url>/<endpoint id>/<volume name>/<backup name>.json    the volume, and the digest of each of its pieces
 //!                                   chunks/<sha256>       a piece with content, packed
+//!                                   chunks/<sha256>.corrupt   empty; the next backup replaces that piece
 //! ```
 //! Promises: each backup is whole by itself, and its list is written last, so one that broke off is none, and
-//! costs the next one nothing. Pieces that are there are not sent again. Does not: encrypt, or say when a backup
+//! costs the next one nothing. Pieces that are there and readable are not sent again. Does not: encrypt, or say when a backup
 //! is due.
 
 mod chunks;
+mod s3;
 mod store;
 
 pub use store::BackupStore;

@@ -1,21 +1,23 @@
-//! One backup store: what is written there; `clearing` has what is deleted, `reading` the way back.
+//! One backup store: its objects and their names. `writing` makes backups, `reading` restores and verifies
+//! them, `clearing` deletes them.
 //!
 //! Promises: a piece or a list that has its name is whole, also after a loss of power. Does not: keep two backups
 //! of one volume apart, whose jobs have their turns.
 
 pub(super) mod clearing;
 mod reading;
+mod reuse;
+mod writing;
 
-use super::chunks::{self, Digest};
+use super::chunks::Digest;
+use super::s3::{Bucket, Settings};
 use crate::datastore::write_durably;
-use crate::hypervisor::{PIECE, Shown};
 use crate::options::BackupStoreOptions;
 use crate::volumes::remove_files;
-use crate::volumes::work::Client;
-use berth_model::{Bytes, EndpointId, Timestamp, Volume};
+use berth_model::{EndpointId, Timestamp, Volume};
+use futures_util::StreamExt as _;
 use futures_util::future::try_join_all;
-use futures_util::{StreamExt as _, stream};
-use object_store::aws::AmazonS3ConfigKey;
+use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use object_store::{Error, GetOptions, ObjectStore, PutOptions};
 use serde::{Deserialize, Serialize};
@@ -23,11 +25,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use tokio::task::{JoinSet, spawn_blocking};
 
 const FORMAT: u16 = 1;
 const CHUNKS: &str = "chunks";
+/// Appended to the name of a chunk, it names the marker of a corrupt one.
+const CORRUPT: &str = ".corrupt";
 /// Pieces that are packed and sent, or fetched, at once.
 const UNDER_WAY: usize = 4;
 /// Folders that are looked into at once.
@@ -42,6 +46,8 @@ pub struct BackupStore {
     root: Path,
     /// If it is one.
     directory: Option<PathBuf>,
+    /// If it is one.
+    pub(super) bucket: Option<Arc<Bucket>>,
     /// What no error may show. Some servers repeat keys in theirs.
     secrets: Vec<String>,
 }
@@ -55,62 +61,56 @@ struct List {
     chunks: BTreeMap<u64, Digest>,
 }
 
+/// The objects under `chunks/`.
+#[derive(Default)]
+struct Listing {
+    /// With the time when each was written.
+    chunks: BTreeMap<Digest, Timestamp>,
+    /// Those that were found to be corrupt.
+    marked: BTreeSet<Digest>,
+}
+
 impl BackupStore {
     pub(super) fn open(options: &BackupStoreOptions) -> Result<BackupStore, String> {
         const URL: &str = "its url is `s3://bucket/folder` or `file:///directory`";
         let BackupStoreOptions { name, url, options } = options;
         let url: reqwest::Url = url.parse().map_err(|_| URL)?;
-        let directory = match url.scheme() {
-            "file" => Some(url.to_file_path().map_err(|()| URL)?),
-            "s3" => None,
-            _ => return Err(URL.to_owned()),
-        };
-        // The crate would leave them out.
-        let unknown = options
-            .keys()
-            .find(|name| directory.is_some() || name.parse::<AmazonS3ConfigKey>().is_err());
-        if let Some(unknown) = unknown {
-            return Err(format!("option `{unknown}` is not known"));
+        let (name, root) = (name.clone(), Path::from_url_path(url.path()).map_err(|_| URL)?);
+        match url.scheme() {
+            "file" => {
+                if let Some(unknown) = options.keys().next() {
+                    return Err(format!("option `{unknown}` is not known"));
+                }
+                let directory = Some(url.to_file_path().map_err(|()| URL)?);
+                let (objects, secrets) = (Arc::new(LocalFileSystem::new()), Vec::new());
+                Ok(BackupStore { name, objects, root, directory, bucket: None, secrets })
+            }
+            "s3" => {
+                let environment = std::env::vars_os().filter_map(|(name, value)| {
+                    name.into_string().ok().zip(value.into_string().ok())
+                });
+                let settings = Settings::new(options, environment)?;
+                if !settings.has_credentials() {
+                    tracing::warn!(
+                        store = name,
+                        "no keys in the options or in AWS_ACCESS_KEY_ID, and AWS profiles are not \
+                         read; the instance metadata service will be asked for credentials"
+                    );
+                }
+                let secrets = settings.secrets();
+                let bucket = Bucket::open(&url, &settings);
+                let bucket = bucket.map_err(|error| conceal(error.to_string(), &secrets))?;
+                let (objects, bucket) = (Arc::new(bucket.objects.clone()), Some(Arc::new(bucket)));
+                Ok(BackupStore { name, objects, root, directory: None, bucket, secrets })
+            }
+            _ => Err(URL.to_owned()),
         }
-        let is_secret = |name: &str| {
-            ["key_id", "access_key", "token", "base64"].iter().any(|end| name.ends_with(end))
-        };
-        let secrets = options.iter().filter(|(name, value)| is_secret(name) && !value.is_empty());
-        let secrets: Vec<_> = secrets.map(|(_, value)| value.clone()).collect();
-        let opened = object_store::parse_url_opts(&url, options);
-        let (objects, root) = opened.map_err(|error| conceal(error.to_string(), &secrets))?;
-        Ok(BackupStore { name: name.clone(), objects: objects.into(), root, directory, secrets })
     }
 
     /// Whether there is a backup of this volume, by its id, under the name.
     pub async fn has(&self, volume: &Volume, name: &str) -> Result<bool, String> {
         let list = self.list_of(&self.folder(volume.endpoint(), &volume.name), name).await?;
         Ok(list.is_some_and(|list| list.volume.id == volume.id))
-    }
-
-    /// `base`: a backup that is here; `shown` knows what changed since. Of the backup's series `keep` stay, all
-    /// if that is 0.
-    pub async fn save(
-        &self,
-        volume: &Volume,
-        name: &str,
-        base: Option<&str>,
-        shown: &mut dyn Shown,
-        keep: u16,
-        client: &Client,
-    ) -> Result<(), String> {
-        let folder = self.folder(volume.endpoint(), &volume.name);
-        let saving = async {
-            self.write(&folder, volume, name, base, shown, client).await?;
-            if let (Some(older), Some(job)) = (keep.checked_sub(1), &volume.job)
-                && let Err(error) = self.retain(&folder, volume, name, older, job.since).await
-            {
-                // The backup is whole all the same, and the next one clears up, too.
-                tracing::warn!(store = self.name, %folder, error, "old backups are left");
-            }
-            Ok(())
-        };
-        client.while_there(saving).await
     }
 
     /// Each as `volume/name`, ascending.
@@ -130,81 +130,6 @@ impl BackupStore {
         Ok(backups)
     }
 
-    /// What does not stand in the base's list as it is now, and then the list.
-    async fn write(
-        &self,
-        folder: &Path,
-        volume: &Volume,
-        name: &str,
-        base: Option<&str>,
-        shown: &mut dyn Shown,
-        client: &Client,
-    ) -> Result<(), String> {
-        // A directory that is gone, as where nothing is mounted, would be made anew below.
-        self.sync().await?;
-        self.forget_drafts(folder).await?;
-        let mut chunks = match base {
-            None => BTreeMap::new(),
-            Some(base) => {
-                let list = self.list_of(folder, base).await?;
-                let none = || format!("no backup {}/{base} in {}", volume.name, self.name);
-                list.ok_or_else(none)?.chunks
-            }
-        };
-        let there = self.chunks(folder).await?.into_keys().collect();
-        let there: Arc<Mutex<BTreeSet<Digest>>> = Arc::new(Mutex::new(there));
-        let unread = |error: io::Error| format!("cannot read the volume: {error}");
-        let changed = shown.changed().await.map_err(unread)?;
-        let size = shown.size();
-        let pieces = size.0.div_ceil(PIECE);
-        chunks.retain(|piece, _| *piece < pieces);
-        let mut under_way = JoinSet::new();
-        for piece in 0..pieces {
-            let next = changed.partition_point(|range| range.end <= piece);
-            let same = changed.get(next).is_none_or(|range| piece < range.start);
-            if same && chunks.get(&piece).is_none_or(|digest| locked(&there).contains(digest)) {
-                continue;
-            }
-            chunks.remove(&piece);
-            if let Some(content) = shown.read(piece).await.map_err(unread)? {
-                if under_way.len() == UNDER_WAY {
-                    chunks.extend(next_of(&mut under_way).await?);
-                }
-                let there = Arc::clone(&there);
-                under_way.spawn(self.clone().send(folder.clone(), piece, content, there));
-            }
-            client.tell(Bytes(((piece + 1) * PIECE).min(size.0)), size);
-        }
-        while let Some((piece, digest)) = next_of(&mut under_way).await? {
-            chunks.insert(piece, digest);
-        }
-        let list = List { format: FORMAT, volume: Volume { size, ..volume.clone() }, chunks };
-        let list = serde_json::to_vec(&list).map_err(|error| error.to_string())?;
-        self.sync().await?;
-        self.put(&list_path(folder, name), list).await?;
-        self.sync().await
-    }
-
-    /// Sends a piece, unless it is there or on its way.
-    async fn send(
-        self,
-        folder: Path,
-        piece: u64,
-        content: Vec<u8>,
-        there: Arc<Mutex<BTreeSet<Digest>>>,
-    ) -> Result<(u64, Digest), String> {
-        let packed = blocking(move || {
-            let digest = Digest::of(&content);
-            let new = locked(&there).insert(digest);
-            Ok((digest, new.then(|| chunks::pack(&content))))
-        });
-        let (digest, packed) = packed.await?;
-        if let Some(packed) = packed {
-            self.put(&chunk_path(&folder, digest), packed).await?;
-        }
-        Ok((piece, digest))
-    }
-
     /// The list of `volume/name`, and the folder that has its pieces.
     async fn find(&self, endpoint: EndpointId, backup: &str) -> Result<(Path, List), String> {
         if let Some((volume, name)) = backup.split_once('/') {
@@ -222,7 +147,8 @@ impl BackupStore {
 
     async fn list_of(&self, folder: &Path, name: &str) -> Result<Option<List>, String> {
         let path = list_path(folder, name);
-        let Some(text) = self.get(&path).await? else { return Ok(None) };
+        let text = self.get(&path).await.map_err(|error| self.tell(&error))?;
+        let Some(text) = text else { return Ok(None) };
         let list = parse(&text).map_err(|why| format!("{path} in {}: {why}", self.name))?;
         Ok(Some(list))
     }
@@ -238,21 +164,23 @@ impl BackupStore {
         Ok(names)
     }
 
-    /// The pieces in a volume's folder, and when each came.
-    async fn chunks(&self, folder: &Path) -> Result<BTreeMap<Digest, Timestamp>, String> {
+    async fn chunks(&self, folder: &Path) -> Result<Listing, String> {
         let mut objects = self.objects.list(Some(&folder.clone().join(CHUNKS)));
-        let mut chunks = BTreeMap::new();
+        let mut listing = Listing::default();
         while let Some(object) = objects.next().await {
             let object = object.map_err(|error| self.tell(&error))?;
             let name = object.location.filename().unwrap_or_default();
-            let Ok(digest) = Digest::try_from(name.to_owned()) else { continue };
-            let came = u64::try_from(object.last_modified.timestamp_millis()).unwrap_or(0);
-            chunks.insert(digest, Timestamp(came));
+            if let Some(name) = name.strip_suffix(CORRUPT) {
+                listing.marked.extend(Digest::try_from(name.to_owned()).ok());
+            } else if let Ok(digest) = Digest::try_from(name.to_owned()) {
+                let came = u64::try_from(object.last_modified.timestamp_millis()).unwrap_or(0);
+                listing.chunks.insert(digest, Timestamp(came));
+            }
         }
-        Ok(chunks)
+        Ok(listing)
     }
 
-    async fn get(&self, path: &Path) -> Result<Option<bytes::Bytes>, String> {
+    async fn get(&self, path: &Path) -> Result<Option<bytes::Bytes>, Error> {
         let got = match self.objects.get_opts(path, GetOptions::default()).await {
             Ok(object) => object.bytes().await,
             Err(error) => Err(error),
@@ -260,7 +188,7 @@ impl BackupStore {
         match got {
             Ok(content) => Ok(Some(content)),
             Err(Error::NotFound { .. }) => Ok(None),
-            Err(error) => Err(self.tell(&error)),
+            Err(error) => Err(error),
         }
     }
 
@@ -291,18 +219,6 @@ impl BackupStore {
         blocking(forget).await.map_err(|error| format!("backup store {}: {error}", self.name))
     }
 
-    /// Whatever of it is there.
-    async fn delete(&self, paths: Vec<Path>) -> Result<(), String> {
-        let mut deleted = self.objects.delete_stream(stream::iter(paths).map(Ok).boxed());
-        while let Some(deleted) = deleted.next().await {
-            match deleted {
-                Ok(_) | Err(Error::NotFound { .. }) => {}
-                Err(error) => return Err(self.tell(&error)),
-            }
-        }
-        Ok(())
-    }
-
     /// What was written is there after a loss of power, too. An error if a directory is not there.
     async fn sync(&self) -> Result<(), String> {
         let Some(directory) = self.directory.clone() else { return Ok(()) };
@@ -310,7 +226,7 @@ impl BackupStore {
         synced.await.map_err(|error| format!("backup store {}: {error}", self.name))
     }
 
-    fn tell(&self, error: &Error) -> String {
+    fn tell(&self, error: &impl std::fmt::Display) -> String {
         conceal(format!("backup store {}: {error}", self.name), &self.secrets)
     }
 }
@@ -353,8 +269,8 @@ fn chunk_path(folder: &Path, digest: Digest) -> Path {
     folder.clone().join(CHUNKS).join(digest.to_string())
 }
 
-fn locked<T>(shared: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    shared.lock().unwrap_or_else(PoisonError::into_inner)
+fn marker_path(folder: &Path, digest: Digest) -> Path {
+    folder.clone().join(CHUNKS).join(format!("{digest}{CORRUPT}"))
 }
 
 async fn next_of<T: 'static>(

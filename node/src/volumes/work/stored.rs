@@ -63,8 +63,11 @@ impl Job<'_> {
                 }
             };
             let (base, shown) = (base.as_deref(), shown.as_mut());
-            backups.save(self.volume, name, base, shown, keep, self.client).await?;
-            Ok::<String, String>(note)
+            let mut notes = backups
+                .save_with_warnings(self.volume, name, base, shown, keep, self.client)
+                .await?;
+            notes.insert(0, note);
+            Ok::<String, String>(notes.join("; "))
         };
         let saved = self.client.while_there(save).await;
         drop(shown);
@@ -83,14 +86,20 @@ impl Job<'_> {
         let prefix = mark_of(store, "");
         for (mark, _) in marks.iter().rev().filter(|(_, good)| **good) {
             let Some(base) = mark.strip_prefix(&prefix) else { continue };
-            if backups.has(self.volume, base).await? {
-                return Ok((Some(base.to_owned()), String::new()));
+            match backups.has(self.volume, base).await {
+                Ok(true) => return Ok((Some(base.to_owned()), String::new())),
+                Ok(false) => {}
+                Err(error) => return Ok((None, unreadable(base, &error))),
             }
         }
         let own = format!("{}/", self.volume.name);
         for backup in backups.list(self.volume.endpoint()).await?.iter().rev() {
             let Some(name) = backup.strip_prefix(&own) else { continue };
-            if backups.has(self.volume, name).await? {
+            let is_own = match backups.has(self.volume, name).await {
+                Ok(is_own) => is_own,
+                Err(error) => return Ok((None, unreadable(name, &error))),
+            };
+            if is_own {
                 let why = "a full backup: since the last one the disk was not closed in order, or was \
                            reverted or restored, or that one was deleted";
                 return Ok((None, why.to_owned()));
@@ -159,6 +168,11 @@ impl Job<'_> {
 async fn give_up(disk: &dyn OpenDisk, mark: String) -> Done {
     disk.hide(&[mark]).await.map_err(failed)?;
     Err(Trouble::Failed(CANCELLED.to_owned()))
+}
+
+/// An archived or corrupt list must not keep new backups from being made.
+fn unreadable(backup: &str, error: &str) -> String {
+    format!("a full backup, because {backup} cannot be read: {error}")
 }
 
 fn mark_of(store: &str, backup: &str) -> String {

@@ -5,10 +5,13 @@
 //! a list at most, which go with the next deletion. Does not: keep others from the folder, which
 //! the cell does.
 
-use super::{BackupStore, List, chunk_path, list_path};
+use super::{BackupStore, List, Listing, chunk_path, list_path, marker_path};
 use berth_model::volume::{is_by_hand, series};
 use berth_model::{EndpointId, Timestamp, Volume};
+use futures_util::{StreamExt as _, stream};
+use object_store::Error;
 use object_store::path::Path;
+use std::sync::atomic::Ordering;
 
 /// Most backups of an endpoint's volumes in one store that people made. Schedules have bounds of
 /// their own.
@@ -73,7 +76,7 @@ impl BackupStore {
         since: Timestamp,
         mut is_surplus: impl FnMut(&str, &List) -> bool,
     ) -> Result<usize, String> {
-        let mut unnamed = self.chunks(folder).await?;
+        let Listing { chunks: mut unnamed, marked } = self.chunks(folder).await?;
         unnamed.retain(|_, came| *came < since);
         let mut surplus = Vec::new();
         // Their times make them ascend.
@@ -89,7 +92,36 @@ impl BackupStore {
         }
         let count = surplus.len();
         self.delete(surplus).await?;
-        self.delete(unnamed.into_keys().map(|digest| chunk_path(folder, digest)).collect()).await?;
+        self.delete(unnamed.keys().map(|digest| chunk_path(folder, *digest)).collect()).await?;
+        // Last, so that no corrupt chunk outlives its marker.
+        let markers = marked.into_iter().filter(|digest| unnamed.contains_key(digest));
+        self.delete(markers.map(|digest| marker_path(folder, digest)).collect()).await?;
         Ok(count)
+    }
+
+    /// An object that is already gone is no error.
+    pub(super) async fn delete(&self, paths: Vec<Path>) -> Result<(), String> {
+        let Some(bucket) = &self.bucket else { return self.delete_in_bulk(paths).await };
+        if !bucket.lacks_bulk_delete.load(Ordering::Relaxed) {
+            // Servers refuse `DeleteObjects` with many different statuses.
+            let Err(error) = self.delete_in_bulk(paths.clone()).await else { return Ok(()) };
+            tracing::info!(error, "DeleteObjects failed; deleting objects one by one");
+        }
+        let deleted = bucket.delete_each(paths).await;
+        bucket.lacks_bulk_delete.store(deleted.is_ok(), Ordering::Relaxed);
+        deleted.map_err(|error| self.tell(&error))
+    }
+
+    async fn delete_in_bulk(&self, paths: Vec<Path>) -> Result<(), String> {
+        let mut deleted = self.objects.delete_stream(stream::iter(paths).map(Ok).boxed());
+        while let Some(deleted) = deleted.next().await {
+            match deleted {
+                Ok(_) => {}
+                // From a bucket, 404 means that the request itself is unknown.
+                Err(Error::NotFound { .. }) if self.bucket.is_none() => {}
+                Err(error) => return Err(self.tell(&error)),
+            }
+        }
+        Ok(())
     }
 }

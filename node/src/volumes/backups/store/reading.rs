@@ -1,10 +1,11 @@
 //! What reads backups: a restore, and a check.
 
-use super::{BackupStore, List, UNDER_WAY, blocking, chunk_path, next_of};
+use super::{BackupStore, List, UNDER_WAY, blocking, chunk_path, marker_path, next_of};
 use crate::hypervisor::PIECE;
 use crate::volumes::backups::chunks::{self, Digest};
 use crate::volumes::work::Client;
 use berth_model::{Bytes, EndpointId, Volume};
+use object_store::Error;
 use object_store::path::Path;
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
@@ -16,6 +17,8 @@ enum Found {
     Whole,
     Missing,
     Changed,
+    /// The store has it but does not give it out; with its error.
+    Unreadable(String),
 }
 
 impl BackupStore {
@@ -67,14 +70,20 @@ impl BackupStore {
     ) -> Result<(), String> {
         let size = list.volume.size;
         let (mut missing, mut changed) = (0_u64, 0_u64);
+        let (mut unreadable, mut first_error) = (0_u64, None);
         let mut chunks = list.chunks.into_iter();
         let mut under_way = JoinSet::new();
         loop {
             while under_way.len() < UNDER_WAY
                 && let Some((piece, digest)) = chunks.next()
             {
-                let path = chunk_path(folder, digest);
-                under_way.spawn(self.clone().fetch(path, digest, piece, size, file.clone()));
+                under_way.spawn(self.clone().fetch(
+                    folder.clone(),
+                    digest,
+                    piece,
+                    size,
+                    file.clone(),
+                ));
                 client.tell(Bytes(piece.saturating_mul(PIECE).min(size.0)), size);
             }
             match next_of(&mut under_way).await? {
@@ -82,9 +91,13 @@ impl BackupStore {
                 Some(Found::Whole) => {}
                 Some(Found::Missing) => missing += 1,
                 Some(Found::Changed) => changed += 1,
+                Some(Found::Unreadable(error)) => {
+                    unreadable += 1;
+                    first_error.get_or_insert(error);
+                }
             }
         }
-        if missing + changed == 0 {
+        if missing + changed + unreadable == 0 {
             return Ok(());
         }
         let missing = match missing {
@@ -95,18 +108,38 @@ impl BackupStore {
             1 => "1 is not what it was".to_owned(),
             many => format!("{many} are not what they were"),
         };
-        Err(format!("backup {backup} is damaged: {missing}, {changed}"))
+        let unreadable = first_error.map_or(String::new(), |error| {
+            format!(
+                ", {unreadable} cannot be read (restore archived objects in the bucket, or check \
+                 the permissions): {error}"
+            )
+        });
+        Err(format!("backup {backup} is damaged: {missing}, {changed}{unreadable}"))
     }
 
     async fn fetch(
         self,
-        path: Path,
+        folder: Path,
         digest: Digest,
         piece: u64,
         size: Bytes,
         file: Option<Arc<File>>,
     ) -> Result<Found, String> {
-        let Some(packed) = self.get(&path).await? else { return Ok(Found::Missing) };
+        let packed = match self.get(&chunk_path(&folder, digest)).await {
+            Ok(Some(packed)) => packed,
+            Ok(None) => return Ok(Found::Missing),
+            Err(error) => {
+                // Other errors of a bucket concern the server, not this chunk.
+                let is_denied = matches!(error, Error::PermissionDenied { .. });
+                let error = self.tell(&error);
+                let is_local = self.directory.is_some();
+                return if is_denied || is_local {
+                    Ok(Found::Unreadable(error))
+                } else {
+                    Err(error)
+                };
+            }
+        };
         let start = piece.saturating_mul(PIECE);
         let most = size.0.saturating_sub(start);
         let fetched = blocking(move || {
@@ -119,6 +152,12 @@ impl BackupStore {
             }
             Ok(Found::Whole)
         });
-        fetched.await
+        let found = fetched.await?;
+        if matches!(found, Found::Changed)
+            && let Err(error) = self.put(&marker_path(&folder, digest), Vec::new()).await
+        {
+            tracing::warn!(%digest, error, "a corrupt chunk cannot be marked; backups will reuse it");
+        }
+        Ok(found)
     }
 }

@@ -1,6 +1,8 @@
 //! Backups there and back, in a directory and with a stand-in for an S3 server.
 
+mod faults;
 mod s3;
+mod server;
 
 use super::store::clearing::BY_HAND_MAX;
 use super::*;
@@ -95,17 +97,15 @@ fn in_directory(directory: &tempfile::TempDir) -> BackupStore {
     BackupStores::new(&[options(url.as_str(), &[])]).unwrap().get("vault").unwrap()
 }
 
-fn in_bucket(server: &StandIn) -> BackupStore {
-    let options = options(
+fn bucket_options(address: &str) -> BackupStoreOptions {
+    options(
         "s3://backups/cell-1",
-        &[
-            ("endpoint", server.address.as_str()),
-            ("allow_http", "true"),
-            ("access_key_id", "hush-id"),
-            ("secret_access_key", "hush-key"),
-        ],
-    );
-    BackupStores::new(&[options]).unwrap().get("vault").unwrap()
+        &[("endpoint", address), ("access_key_id", "hush-id"), ("secret_access_key", "hush-key")],
+    )
+}
+
+fn in_bucket(server: &StandIn) -> BackupStore {
+    BackupStores::new(&[bucket_options(&server.address)]).unwrap().get("vault").unwrap()
 }
 
 async fn save(
@@ -330,9 +330,9 @@ async fn a_damaged_backup_is_told_and_not_taken() {
     let told = "backup volume-1/first is damaged: 1 piece is missing, 1 is not what it was";
     assert_eq!(verify(&store, "first").await.unwrap_err(), told);
     assert_eq!(load(&store, "first").await.unwrap_err(), told);
-    // What is missing is sent again, though it has not changed.
+    // Both are sent again, though they have not changed.
     save(&store, "second", Some("first"), &mut disk, 0).await.unwrap();
-    assert_eq!(disk.read.len(), 1);
+    assert_eq!(disk.read.len(), 2);
 }
 
 #[actix_rt::test]

@@ -18,19 +18,26 @@ pub struct StandIn {
     bucket: Arc<Mutex<Bucket>>,
 }
 
+#[derive(Default)]
 pub struct Bucket {
     pub objects: BTreeMap<String, Vec<u8>>,
     /// So many are taken, and then refused.
     pub puts_left: usize,
     /// So many requests fail next.
     pub stumbles: usize,
+    /// Keys that are listed but cannot be read until they are written again.
+    pub archived: BTreeSet<String>,
+    /// Requests with these methods get these statuses.
+    pub unsupported: BTreeMap<&'static str, u16>,
+    /// The method of each request.
+    pub methods: Vec<String>,
 }
 
 impl StandIn {
     pub async fn start() -> StandIn {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = format!("http://{}", listener.local_addr().unwrap());
-        let bucket = Bucket { objects: BTreeMap::new(), puts_left: usize::MAX, stumbles: 0 };
+        let bucket = Bucket { puts_left: usize::MAX, ..Bucket::default() };
         let bucket = Arc::new(Mutex::new(bucket));
         tokio::spawn(serve(listener, Arc::clone(&bucket)));
         StandIn { address, bucket }
@@ -60,6 +67,12 @@ async fn answer(
     let key = url.path().strip_prefix("/backups").unwrap().trim_start_matches('/');
     let (status, text) = bucket.lock().unwrap().answer(head.method.as_str(), key, &query, &body);
     let answer = Response::builder().status(status).header("etag", "\"e\"");
+    if let Some(range) = head.headers.get("range").filter(|_| status == 200) {
+        assert_eq!(range, "bytes=0-0");
+        let answer =
+            answer.status(206).header("content-range", format!("bytes 0-0/{}", text.len()));
+        return Ok(answer.body(Full::new(text[..1].to_vec().into())).unwrap());
+    }
     Ok(answer.body(Full::new(text.into())).unwrap())
 }
 
@@ -75,13 +88,23 @@ impl Bucket {
             self.stumbles -= 1;
             return (500, Vec::new());
         }
+        self.methods.push(method.to_owned());
         match method {
+            _ if self.unsupported.contains_key(method) => (self.unsupported[method], Vec::new()),
+            "GET" if self.archived.contains(key) => {
+                (403, "<Error><Code>InvalidObjectState</Code></Error>".into())
+            }
+            "DELETE" => {
+                self.objects.remove(key);
+                (204, Vec::new())
+            }
             "PUT" if self.puts_left == 0 => {
                 let told = "<Error><Code>AccessDenied</Code><Key>hush-id</Key></Error>";
                 (403, told.into())
             }
             "PUT" => {
                 self.puts_left -= 1;
+                self.archived.remove(key);
                 self.objects.insert(key.to_owned(), body.to_vec());
                 (200, Vec::new())
             }

@@ -1,0 +1,82 @@
+//! Which stored chunks a new backup may refer to instead of uploading them.
+//!
+//! A listing is not enough: an archived object is listed, and even answers HEAD, but cannot be
+//! read. So one byte of each chunk is read before it is reused. A chunk that fails, or that a verify
+//! or restore marked as corrupt, is uploaded again, which repairs the older backups too.
+//! Does not: find corruption, for which the whole chunk must be read.
+
+use super::{BackupStore, Listing, chunk_path, marker_path};
+use crate::volumes::backups::chunks::Digest;
+use object_store::GetOptions;
+use object_store::path::Path;
+use std::collections::BTreeSet;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+/// The chunks of one volume's folder during one backup.
+pub struct Reuse {
+    store: BackupStore,
+    folder: Path,
+    marked: BTreeSet<Digest>,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    /// Listed, and not known to be bad.
+    listed: BTreeSet<Digest>,
+    /// Probed, uploaded, or being uploaded.
+    good: BTreeSet<Digest>,
+    /// Uploaded in place of a bad one, or bad and not needed so far.
+    bad: BTreeSet<Digest>,
+}
+
+impl Reuse {
+    pub(super) fn new(
+        store: BackupStore,
+        folder: Path,
+        Listing { chunks, marked }: Listing,
+    ) -> Reuse {
+        let listed = chunks.into_keys().filter(|digest| !marked.contains(digest)).collect();
+        let state = Mutex::new(State { listed, bad: marked.clone(), ..State::default() });
+        Reuse { store, folder, marked, state }
+    }
+
+    pub async fn is_usable(&self, digest: Digest) -> bool {
+        if self.state().good.contains(&digest) {
+            return true;
+        }
+        if !self.state().listed.contains(&digest) {
+            return false;
+        }
+        let path = chunk_path(&self.folder, digest);
+        let first_byte = GetOptions { range: Some((0..1).into()), ..GetOptions::default() };
+        // Any failure counts: if the store itself is in trouble, the upload reports that.
+        let probe = async { self.store.objects.get_opts(&path, first_byte).await?.bytes().await };
+        let is_readable = probe.await.is_ok();
+        let mut state = self.state();
+        if is_readable {
+            state.good.insert(digest);
+        } else {
+            state.listed.remove(&digest);
+            state.bad.insert(digest);
+        }
+        is_readable
+    }
+
+    /// Whether the caller has to upload this chunk. True at most once for each.
+    pub async fn claim_upload(&self, digest: Digest) -> bool {
+        !self.is_usable(digest).await && self.state().good.insert(digest)
+    }
+
+    /// The number of bad chunks that were replaced, and the markers that this made obsolete.
+    pub fn replaced(&self) -> (usize, Vec<Path>) {
+        let state = self.state();
+        let obsolete = self.marked.intersection(&state.good);
+        let obsolete = obsolete.map(|digest| marker_path(&self.folder, *digest)).collect();
+        (state.bad.intersection(&state.good).count(), obsolete)
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

@@ -1,0 +1,122 @@
+//! The life of backups on an S3 server: SeaweedFS if `SEAWEEDFS` names its program, as
+//! `cargo xtask test --long` does, else the stand-in.
+
+use super::*;
+use crate::stage::reserved_port;
+use crate::volumes::backups::s3::{Bucket, Settings};
+use futures_util::TryStreamExt as _;
+use object_store::path::Path;
+use object_store::{ObjectStore as _, PutOptions};
+use reqwest::Method;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+use tokio::process::{Child, Command};
+
+const START_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// All its listeners are on loopback. It is killed when this is dropped.
+struct SeaweedFs {
+    address: String,
+    _process: Child,
+    _ports: Vec<tokio::net::TcpSocket>,
+    _directory: tempfile::TempDir,
+}
+
+impl SeaweedFs {
+    /// Returns once the bucket takes objects.
+    async fn start(program: std::ffi::OsString) -> SeaweedFs {
+        let directory = tempfile::tempdir().unwrap();
+        let keys = serde_json::json!([{"accessKey": "hush-id", "secretKey": "hush-key"}]);
+        let user = serde_json::json!({"name": "test", "credentials": keys, "actions": ["Admin"]});
+        let users = serde_json::json!({"identities": [user]});
+        std::fs::write(directory.path().join("s3.json"), users.to_string()).unwrap();
+        let arguments = "server -dir=. -ip=127.0.0.1 -ip.bind=127.0.0.1 -master.telemetry=false \
+            -master.peers=none -master.volumeSizeLimitMB=64 -volume.max=32 -volume.minFreeSpace=0 \
+            -filer.localSocket=filer.sock -s3 -s3.config=s3.json -s3.localSocket=s3.sock \
+            -s3.port.iceberg=0";
+        let mut command = Command::new(program);
+        command.args(arguments.split(' ')).current_dir(directory.path()).env_clear();
+        let (mut ports, mut address) = (Vec::new(), String::new());
+        for server in ["master", "volume", "filer", "s3"] {
+            let [(http, at), (grpc, grpc_at)] = [reserved_port(), reserved_port()];
+            command.arg(format!("-{server}.port={}", at.port()));
+            command.arg(format!("-{server}.port.grpc={}", grpc_at.port()));
+            ports.extend([http, grpc]);
+            address = format!("http://{at}");
+        }
+        let mut process = command.kill_on_drop(true).spawn().unwrap();
+        let bucket = direct(&address);
+        let ready = async {
+            let mut poll = tokio::time::interval(Duration::from_millis(200));
+            for path in ["", "ready"].map(Path::from) {
+                while !bucket.send(Method::PUT, &path).await.is_ok_and(|it| it.is_success()) {
+                    assert_eq!(process.try_wait().unwrap(), None, "SeaweedFS ended");
+                    poll.tick().await;
+                }
+            }
+        };
+        tokio::time::timeout(START_TIMEOUT, ready).await.expect("SeaweedFS takes objects");
+        SeaweedFs { address, _process: process, _ports: ports, _directory: directory }
+    }
+}
+
+/// The bucket without a backup store in between.
+fn direct(address: &str) -> Bucket {
+    let BackupStoreOptions { url, options, .. } = bucket_options(address);
+    Bucket::open(&url.parse().unwrap(), &Settings::new(&options, []).unwrap()).unwrap()
+}
+
+async fn stored_chunks(bucket: &Bucket) -> Vec<Path> {
+    let folder = Path::from(format!("cell-1/{ENDPOINT}/volume-1/chunks"));
+    bucket.objects.list(Some(&folder)).map_ok(|object| object.location).try_collect().await.unwrap()
+}
+
+#[actix_rt::test]
+async fn backups_are_made_verified_repaired_and_deleted_on_an_s3_server() {
+    if let Some(program) = std::env::var_os("SEAWEEDFS") {
+        let server = SeaweedFs::start(program).await;
+        check(&server.address).await;
+    } else {
+        assert!(std::env::var_os("BERTH_LONG").is_none(), "a long run needs SEAWEEDFS");
+        check(&StandIn::start().await.address).await;
+    }
+}
+
+async fn check(address: &str) {
+    let (store, bucket) = (BackupStore::open(&bucket_options(address)).unwrap(), direct(address));
+    assert_eq!(store.list(ENDPOINT).await.unwrap(), [""; 0]);
+    let mut disk = Disk::new();
+    // A chunk that does not compress, so that the server gets an object of full size.
+    let mut noise = vec![0; PIECE as usize];
+    rand::fill(&mut noise[..]);
+    disk.pieces.insert(1, noise);
+    save(&store, &night(1), None, &mut disk, 2).await.unwrap();
+    for day in 2..=3 {
+        disk.write(0, 100 + day as u8);
+        save(&store, &night(day), Some(&night(day - 1)), &mut disk, 2).await.unwrap();
+        assert_eq!(disk.read, [0]);
+    }
+    let kept = [2, 3].map(|day| format!("volume-1/{}", night(day)));
+    assert_eq!(store.list(ENDPOINT).await.unwrap(), kept);
+    assert_eq!(stored_chunks(&bucket).await.len(), 5);
+    store.remove(ENDPOINT, &kept[0], Timestamp(u64::MAX)).await.unwrap();
+    assert!(!store.bucket.as_ref().unwrap().lacks_bulk_delete.load(Ordering::Relaxed));
+
+    let chunks = stored_chunks(&bucket).await;
+    assert_eq!(chunks.len(), 4);
+    bucket.delete_each(vec![chunks[0].clone(); 2]).await.unwrap();
+    bucket.objects.put_opts(&chunks[1], "junk".into(), PutOptions::default()).await.unwrap();
+    let damage = verify(&store, &night(3)).await.unwrap_err();
+    assert!(damage.ends_with("1 piece is missing, 1 is not what it was"), "{damage}");
+    save(&store, &night(4), Some(&night(3)), &mut disk, 2).await.unwrap();
+    assert_eq!(disk.read.len(), 2);
+    assert_eq!(stored_chunks(&bucket).await, chunks, "the marker is gone");
+    assert!(load(&store, &night(3)).await.unwrap() == disk.content());
+
+    for day in 3..=4 {
+        let backup = format!("volume-1/{}", night(day));
+        store.remove(ENDPOINT, &backup, Timestamp(u64::MAX)).await.unwrap();
+    }
+    assert_eq!(store.list(ENDPOINT).await.unwrap(), [""; 0]);
+    assert_eq!(stored_chunks(&bucket).await, []);
+}
