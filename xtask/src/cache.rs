@@ -6,7 +6,7 @@
 //!
 //! `packages/NAME/VERSION/` unpacked Debian packages, `assets/KEY/` kernel and initramfs,
 //! `images/KEY/` and `busybox/KEY/` image archives, `releases/COMMIT/` the binary of an earlier release, `compose/SUITE/` the
-//! plugin of that release of Debian.
+//! plugin of that release of Debian, `seaweedfs/VERSION/` an S3 server.
 
 use std::env;
 use std::fs;

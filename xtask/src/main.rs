@@ -22,6 +22,7 @@ mod packages;
 mod process;
 mod python;
 mod release;
+mod seaweedfs;
 mod steps;
 mod suites;
 mod test;

@@ -3,7 +3,7 @@
 //! Cheap checks come first. [`fixtures`] prepares what guests need, [`parts`] says which tests there are,
 //! and [`runs`] turns a part into command lines. Tests also get `BERTH_BIN`, the binary; `BERTH_FUZZ`, the
 //! seconds for each parser; `BERTH_TEMPLATES`, where cells share VM templates; with
-//! `--long`, `BERTH_LONG=1` and `BERTH_PREVIOUS`, the previous release.
+//! `--long`, `BERTH_LONG=1`, `BERTH_PREVIOUS`, the previous release, and `SEAWEEDFS`, an S3 server.
 
 mod fixtures;
 pub mod parts;
@@ -20,6 +20,7 @@ use crate::packages::Apt;
 use crate::process::{command, succeed};
 use crate::python;
 use crate::release;
+use crate::seaweedfs;
 use crate::steps::{Steps, say};
 use crate::tools;
 use parts::{Part, Work};
@@ -126,6 +127,10 @@ fn run(
             if options.length == Length::Long && release::is_needed(tests, &options.filters) {
                 let previous = release::previous(&workspace.root, &Cache::open()?)?;
                 environment.push(("BERTH_PREVIOUS".to_owned(), previous));
+            }
+            if options.length == Length::Long && seaweedfs::is_needed(tests, &options.filters) {
+                let program = seaweedfs::prepare(&Cache::open()?)?;
+                environment.push((seaweedfs::VARIABLE.to_owned(), program.into()));
             }
             runs::run(workspace, tests, options, &environment)
         }
