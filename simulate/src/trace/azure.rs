@@ -82,9 +82,9 @@ impl Request {
     fn read(row: &Row<'_>) -> Result<Request, TraceError> {
         let cpus: u32 = row.number(2)?;
         let (least, most): (u64, u64) = (row.number(4)?, row.number(5)?);
-        let lives = match row.text(6) {
-            "0" => Some(least.midpoint(most)),
-            "1" => None,
+        let lives = match row.number::<u8>(6) {
+            Ok(0) => Some(least.midpoint(most)),
+            Ok(1) => None,
             _ => return Err(row.not(6, "0 or 1")),
         };
         Ok(Request {

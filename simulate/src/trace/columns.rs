@@ -67,9 +67,10 @@ impl Table {
     ) -> Result<Vec<T>, TraceError> {
         let Table { path, reader, header } = self;
         let mut rows = Vec::new();
-        for record in reader.into_byte_records().skip(header.row + 1) {
+        for (number, record) in (1..).zip(reader.into_byte_records()).skip(header.row + 1) {
             let record = record.map_err(|error| trouble(&path, &error))?;
-            let line = record.position().map_or(0, csv::Position::line);
+            // The reader counts too few lines where they end with CR or CRLF.
+            let line = record.position().map_or(0, csv::Position::line).max(number);
             let width = width(&record);
             if width == 0 {
                 continue;
@@ -252,8 +253,11 @@ mod tests {
 
     #[test]
     fn an_error_names_line_and_column() {
-        let text = check("cpu,ram,group\n1,1,\n1,lots,\n").unwrap_err().to_string();
-        assert!(text.contains("line 3 column `ram`: `lots` is not"), "{text}");
+        for end in ["\n", "\r\n", "\r"] {
+            let text =
+                check(&["cpu,ram,group", "1,1,", "1,lots,"].join(end)).unwrap_err().to_string();
+            assert!(text.contains("line 3 column `ram`: `lots` is not"), "{text}");
+        }
         assert!(matches!(
             check("cpu,ram\n1,1\n"),
             Err(TraceError::NoColumn { column: "group", .. })
