@@ -61,6 +61,13 @@ class Check:
     pattern: str
     code: int = 0
 
+    def failure(self, code: int | str, output: str) -> str:
+        """Why this result of the command fails the check; empty if it passes."""
+        passed = code == self.code and re.search(self.pattern, output, re.MULTILINE)
+        return "" if passed else f"wanted {self.code} and {self.pattern}, got {code}:\n{output[-2000:]}"
+
+
+Shell = Callable[[str, Path, dict[str, str]], tuple[int | str, str]]
 
 REFUSAL = "build elsewhere, then docker save and docker load"
 OTHER_PLATFORM = r"does not provide the specified platform \(linux/arm64\)"
@@ -148,8 +155,7 @@ def find_programs(arguments: Namespace) -> Path | None:
     return next((path.resolve() for path in complete), None)
 
 
-def run(arguments: Namespace, environment: dict[str, str],
-        shell: Callable[[str, Path, dict[str, str]], tuple[int | str, str]]) -> Iterator[tuple[str, bool, str]]:
+def run(arguments: Namespace, environment: dict[str, str], shell: Shell) -> Iterator[tuple[str, bool, str]]:
     """Yields each check's name, whether it passed, and why not."""
     programs = find_programs(arguments)
     if not programs:
@@ -175,9 +181,8 @@ def run(arguments: Namespace, environment: dict[str, str],
             continue
         recorded, all_passed = [], True
         for check in checks:
-            code, output = shell(check.command, project, environment)
-            passed = code == check.code and bool(re.search(check.pattern, output, re.MULTILINE))
-            reason = "" if passed else f"wanted {check.code} and {check.pattern}, got {code}:\n{output[-2000:]}"
+            reason = check.failure(*shell(check.command, project, environment))
+            passed = not reason
             print(f"== {'ok' if passed else 'FAILED'} {scenario}: {check.name}\n{reason}".strip(), file=sys.stderr)
             all_passed &= passed
             recorded += [{"step": check.name} | request for request in recorder.take()] if recorder else []

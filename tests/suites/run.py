@@ -24,12 +24,15 @@ import time
 import tomllib
 import xml.etree.ElementTree as xml
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 
 import clients
+import python_clients
 
 HERE = Path(__file__).resolve().parent
 BAR = 98
+CLIENTS = {"clients", *python_clients.PACKAGES}  # these need no registry, and every check must pass
 DOCKER_PY = "7.0.0"  # the newest whose source distribution has its tests
 BOLLARD = "~0.19.1"  # speaks API 1.49
 LIBPOD = "bookworm"  # the release of Debian whose libpod brings test/apiv2
@@ -58,11 +61,16 @@ def once(directory, make):
 
 # Fetching
 
-def python(cache):
+def python(cache, name="python", packages=PYTHON):
     def make(directory):
         run("virtualenv", "--quiet", directory, stdout=sys.stderr)
-        run(directory / "bin/pip", "install", "--quiet", "--disable-pip-version-check", *PYTHON, stdout=sys.stderr)
-    return once(cache / "python", make) / "bin/python"
+        run(directory / "bin/pip", "install", "--quiet", "--disable-pip-version-check", *packages, stdout=sys.stderr)
+    return once(cache / name, make) / "bin/python"
+
+
+def fetch_python_client(suite: str, cache: Path) -> Path:
+    packages = python_clients.PACKAGES[suite]
+    return python(cache, "-".join([suite, *(package.split("==")[1] for package in packages)]), packages).parent
 
 
 def fetch_docker_py(cache):
@@ -382,10 +390,16 @@ def current_clients(arguments: argparse.Namespace, environment: dict[str, str],
     return clients.run(arguments, environment, shell)
 
 
+def python_client(suite: str, arguments: argparse.Namespace, environment: dict[str, str],
+                  skip: Callable[[str], str]) -> Iterator[tuple[str, bool, str]]:
+    return python_clients.run(suite, fetch_python_client(suite, arguments.cache), arguments, environment, shell)
+
+
 SUITES = {"commands": commands, "docker-py": docker_py, "bollard": bollard, "podman": podman,
-          "clients": current_clients}
+          "clients": current_clients} | {suite: partial(python_client, suite) for suite in python_clients.PACKAGES}
 FETCH = {"commands": python, "docker-py": fetch_docker_py, "bollard": fetch_bollard, "podman": fetch_podman,
          "clients": lambda cache: clients.fetch(cache) or sys.exit(clients.MISSING)}
+FETCH |= {suite: partial(fetch_python_client, suite) for suite in python_clients.PACKAGES}
 
 
 # Reasons and results
@@ -433,7 +447,7 @@ def main():
     if not arguments.host:
         parser.error("no endpoint: give --host or set DOCKER_HOST")
     hosts = cell()["hosts"]
-    if names == ["clients"]:
+    if CLIENTS.issuperset(names):
         arguments.registry = None
     elif not arguments.registry and hosts:
         arguments.registry = f"{hosts[0]['address']}:5000"
@@ -463,7 +477,7 @@ def run_suites(names, arguments, scratch):
     for suite in names:
         # Some count what there is, and others leave things behind.
         shell("docker ps -aq | xargs -r docker rm -fv; docker network prune -f", scratch, environment)
-        if names != ["clients"]:
+        if not CLIENTS.issuperset(names):
             load_images(arguments, environment)
         if arguments.registry and suite == names[0]:
             try:
@@ -480,7 +494,7 @@ def run_suites(names, arguments, scratch):
             note = (reason or said or "skipped by itself") if outcome != "passed" else ""
             rows.append((suite, name, outcome, " ".join(note.split())[-500:]))
         share = 100 * counts["passed"] / max(1, counts["passed"] + counts["failed"])
-        low = low or share < (100 if suite == "clients" else BAR)
+        low = low or share < (100 if suite in CLIENTS else BAR)
         table.append(f"| {suite} | {' | '.join(map(str, counts.values()))} | {share:.1f} % |")
     results = arguments.cache / "results.tsv"
     results.write_text("".join("\t".join(row).replace("\n", " ") + "\n" for row in rows))

@@ -24,8 +24,9 @@ commands:
   bench-etcd [ARGUMENTS]   build for release and measure writes beside etcd, which is unpacked into
                            the cache; ARGUMENTS are those of `berth bench etcd`, such as --json
   suites [NAME...] [--host tcp://...] [--registry HOST:PORT]
-                           run the public suites for Docker's API against an endpoint that is up, which
-                           loses its containers; `suites --help` has the rest
+                           run the public suites for Docker's API, the Docker clients, Ansible and
+                           Testcontainers against an endpoint that is up, which loses its containers;
+                           `suites --help` has the rest
   suites --data DIR        run the outside data sets in DIR (docs/data-sets.md); needs no endpoint
   images                   make the images busybox, hello-world, debian, redis, nginx, postgres,
                            python, openjdk, fio; print where
