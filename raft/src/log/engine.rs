@@ -19,6 +19,7 @@ use raft_engine::{
     Command, Config, Engine, Error, LogBatch, MessageExt, ReadableSize, RecoveryMode,
 };
 
+use super::block_cache::CacheUser;
 use super::damage;
 use super::guarded::Guarded;
 use super::written::{LENGTH, Secret, Written};
@@ -37,6 +38,7 @@ const SYNCED: &str = "synced";
 pub struct EngineLog<F: FileSystem = DefaultFileSystem> {
     engine: Engine<Guarded<F>>,
     files: Arc<Guarded<F>>,
+    cache: CacheUser,
     secret: Secret,
     synced: Mutex<Synced<F>>,
 }
@@ -90,7 +92,7 @@ impl<F: FileSystem + 'static> EngineLog<F> {
         }
         note(&mut file, written, secret).map_err(|error| failed("opened")(Error::Io(error)))?;
         let synced = Mutex::new(Synced { written, file });
-        let log = Self { engine, files: guarded, secret, synced };
+        let log = Self { engine, files: guarded, cache: CacheUser::new(), secret, synced };
         if let Some((state, last)) = log.load()? {
             if last < written.last && crc32fast::hash(&state.encode()) == written.state {
                 return Err(damage::missing(directory, last + 1, written.last));
@@ -262,7 +264,8 @@ impl<F: FileSystem + 'static> LogStore for EngineLog<F> {
             batch.add_command(GROUP, Command::Compact { index: state.truncated.index + 1 });
             self.write(batch, state, self.last())?;
         }
-        self.finish("purged", || self.engine.purge_expired_files())
+        let engine = &self.engine;
+        self.finish("purged", || self.cache.read(|| engine.purge_expired_files()))
     }
 
     /// An entry of term 0, which raft never makes, cuts off what is stale behind the snapshot:
@@ -282,8 +285,11 @@ impl<F: FileSystem + 'static> LogStore for EngineLog<F> {
     fn entries(&self, low: u64, high: u64, max_bytes: u64) -> Result<Vec<Entry>, LogError> {
         let mut entries = Vec::new();
         let max = usize::try_from(max_bytes).unwrap_or(usize::MAX);
-        self.engine
-            .fetch_entries_to::<EntryCodec>(GROUP, low, high, Some(max), &mut entries)
+        let engine = &self.engine;
+        self.cache
+            .read(|| {
+                engine.fetch_entries_to::<EntryCodec>(GROUP, low, high, Some(max), &mut entries)
+            })
             .map_err(|error| match (error, self.files.last_read()) {
                 (Error::Corruption(detail), Some(path)) => LogError::Damaged(format!(
                     "{} cannot be read for entries from {low} on: {detail}",

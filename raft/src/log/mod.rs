@@ -6,6 +6,7 @@
 //! newest entries in memory; `writer` is the thread that writes and syncs, so that the loop never
 //! waits for a disk.
 
+mod block_cache;
 mod damage;
 mod engine;
 pub(crate) mod fetch;

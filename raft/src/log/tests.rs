@@ -273,3 +273,13 @@ fn a_log_that_lost_committed_entries_is_refused() {
     let ahead = Durable { snapshot: Some(Position { index: 3, term: 1 }), ..state(2, (0, 0)) };
     assert!(matches!(RaftStorage::open(log, &ahead, 3, MEMORY), Err(LogError::Damaged(_))));
 }
+
+#[test]
+fn two_logs_with_the_same_layout_do_not_read_each_others_entries() {
+    let directories = [1, 2].map(|term| (term, tempfile::tempdir().unwrap()));
+    for (term, directory) in &directories {
+        let log = open(directory.path());
+        log.append(&entries(1..=1, *term), &state(0, (0, 0))).unwrap();
+        assert_eq!(terms(&*log, 1, 2), [(1, *term)]);
+    }
+}
