@@ -336,3 +336,22 @@ fn beyond_loopback_a_client_needs_a_certificate_of_the_cell() {
         serving.shutdown().await;
     });
 }
+
+#[test]
+fn a_new_cluster_follows_its_hosts_cpus_and_an_existing_one_keeps_its_model() {
+    with_cell(0, |cell| async move {
+        let made = http::post(cell.api, "/v1/clusters", r#"{"name": "edge"}"#).await;
+        assert_eq!(made.json()["policy"]["cpu_model"], "auto");
+        let headers = [("content-type", "application/json")];
+        for (cluster, body, model) in [
+            ("edge", "{}", "auto"),
+            ("main", "{}", "Nehalem"),
+            ("main", r#"{"cpu_model": "x86-64-v3"}"#, "x86-64-v3"),
+            ("main", "{}", "x86-64-v3"),
+        ] {
+            let path = format!("/v1/policies/{cluster}");
+            let set = http::request(cell.api, "PUT", &path, &headers, body).await;
+            assert_eq!(set.json()["policy"]["cpu_model"], model, "{cluster} {body}");
+        }
+    });
+}

@@ -3,7 +3,7 @@
 use crate::devices::{Port, Uevents};
 use crate::power::say;
 use crate::trouble::{Trouble, While as _};
-use crate::{calls, devices, modules};
+use crate::{calls, devices, kernel_limits, modules, network, resolver};
 use berth_model::guest::AGENT_PORT;
 use rustix::mount::{MountFlags, mount};
 use rustix::process::{Resource, Rlimit, setrlimit};
@@ -33,6 +33,11 @@ pub fn boot() -> Result<Machine, Trouble> {
         .during(|| "protect the agent from the OOM killer")?;
     let limit = Rlimit { current: Some(DESCRIPTORS), maximum: Some(DESCRIPTORS) };
     setrlimit(Resource::Nofile, limit).during(|| "set the agent's own limit of open files")?;
+    kernel_limits::lift();
+    network::begin()?;
+    fs::create_dir_all("/run").during(|| "make /run")?;
+    // A container does not need it to start.
+    resolver::start().unwrap_or_else(|trouble| say(&trouble.text()));
     let agent = devices::open_port(AGENT_PORT, &mut uevents)?;
     Ok(Machine { agent, uevents, signals })
 }

@@ -1,9 +1,10 @@
 //! The few system calls that rustix does not wrap. All `unsafe` of the agent is in this file, and
-//! in [`interfaces`].
+//! in [`bpf`] and [`interfaces`].
 //!
 //! The agent has one thread; where that matters, it is said.
 #![expect(unsafe_code, reason = "PID 1 needs calls that no crate wraps; each says why it is sound")]
 
+pub mod bpf;
 pub mod interfaces;
 
 use rustix::fd::{AsFd, AsRawFd as _, FromRawFd as _, OwnedFd, RawFd};
@@ -249,56 +250,6 @@ pub fn terminal_number(master: &impl AsFd) -> Result<u32> {
     // SAFETY: the kernel writes one unsigned int.
     check(unsafe { libc::ioctl(master.as_fd().as_raw_fd(), libc::TIOCGPTN, &mut number) })?;
     Ok(number)
-}
-
-/// Loads a filter over device accesses and attaches it to a cgroup.
-pub fn attach_device_filter(cgroup: &impl AsFd, program: &[u64]) -> Result<()> {
-    const PROGRAM_LOAD: c_int = 5;
-    const PROGRAM_ATTACH: c_int = 8;
-    const TYPE_CGROUP_DEVICE: u32 = 15;
-    const ATTACH_CGROUP_DEVICE: u32 = 6;
-    /// The fields of `union bpf_attr` that loading needs.
-    #[repr(C)]
-    struct Load {
-        program_type: u32,
-        count: u32,
-        instructions: *const u64,
-        license: *const std::ffi::c_char,
-        rest: [u64; 12],
-    }
-    #[repr(C)]
-    struct Attach {
-        target: u32,
-        program: u32,
-        attach_type: u32,
-        flags: u32,
-    }
-    let load = Load {
-        program_type: TYPE_CGROUP_DEVICE,
-        count: u32::try_from(program.len()).map_err(Error::other)?,
-        instructions: program.as_ptr(),
-        license: c"Apache-2.0".as_ptr(),
-        rest: [0; 12],
-    };
-    // SAFETY: the pointers are valid for the call, the size is that of the struct, the rest is
-    // zero.
-    let loaded = unsafe { libc::syscall(libc::SYS_bpf, PROGRAM_LOAD, &load, size_of::<Load>()) };
-    if loaded < 0 {
-        return Err(Error::last_os_error());
-    }
-    let raw = RawFd::try_from(loaded).map_err(Error::other)?;
-    // SAFETY: the call made this descriptor, nobody else owns it.
-    let loaded = unsafe { OwnedFd::from_raw_fd(raw) };
-    let attach = Attach {
-        target: cgroup.as_fd().as_raw_fd() as u32,
-        program: loaded.as_raw_fd() as u32,
-        attach_type: ATTACH_CGROUP_DEVICE,
-        flags: 0,
-    };
-    // SAFETY: the kernel reads the struct, whose size is given.
-    let outcome =
-        unsafe { libc::syscall(libc::SYS_bpf, PROGRAM_ATTACH, &attach, size_of::<Attach>()) };
-    if outcome < 0 { Err(Error::last_os_error()) } else { Ok(()) }
 }
 
 fn check(outcome: c_int) -> Result<c_int> {

@@ -1,6 +1,7 @@
 //! The container's control group: its limits, its device filter, and what it uses.
 
-use crate::calls;
+use crate::calls::bpf;
+use crate::device_rules;
 use crate::trouble::{Trouble, While as _};
 use berth_model::confinement::Limits;
 use berth_model::guest::GuestSpec;
@@ -19,7 +20,8 @@ pub fn make(spec: &GuestSpec) -> Result<(), Trouble> {
     fs::create_dir_all(CONTAINER).during(|| "make the container's cgroup")?;
     limit(&spec.limits)?;
     let group = fs::File::open(CONTAINER).during(|| "open the container's cgroup")?;
-    calls::attach_device_filter(&group, &device_filter()).during(|| "attach the device filter")
+    let filter = device_rules::filter(&device_rules::requested(spec));
+    bpf::attach_device_filter(&group, &filter).during(|| "attach the device filter")
 }
 
 /// Removes the group, which holds no process any more.
@@ -167,112 +169,9 @@ fn total(text: &str, key: &str) -> u64 {
         .fold(0, u64::saturating_add)
 }
 
-/// Docker's default device rules as a program for the kernel: making any node is allowed, using one
-/// only if it is null, zero, full, random, urandom, tty, console, ptmx or a terminal. So the
-/// agent's port and the disks cannot be opened from the container, whatever nodes it makes.
-fn device_filter() -> Vec<u64> {
-    const CHARACTER: u32 = 2;
-    const MAKE_ONLY: u32 = 1;
-    const MEMORY: u32 = 1;
-    const TERMINAL_CONTROL: u32 = 5;
-    const TERMINALS: u32 = 136;
-    // Registers: 1 context, 2 type, 3 major, 4 minor, 5 access.
-    let mut program = vec![
-        instruction(0x61, 2, 1, 0, 0),
-        instruction(0x61, 3, 1, 4, 0),
-        instruction(0x61, 4, 1, 8, 0),
-        instruction(0xbf, 5, 2, 0, 0),
-        instruction(0x77, 5, 0, 0, 16),
-        instruction(0x57, 2, 0, 0, 0xffff),
-    ];
-    // Each rule jumps to the end, over what is left of the rules and the denial.
-    let minors = [(MEMORY, [3, 5, 7, 8, 9].as_slice()), (TERMINAL_CONTROL, &[0, 1, 2])];
-    let rules: i16 = 3 + minors.iter().map(|(_, minors)| 1 + minors.len() as i16).sum::<i16>();
-    let to_allow = |rule: i16| rules - rule - 1 + 2;
-    let to_deny = |rule: i16| rules - rule - 1;
-    let mut rule = 0;
-    let mut push = |make: &dyn Fn(i16) -> u64| {
-        program.push(make(rule));
-        rule += 1;
-    };
-    push(&|at| instruction(JUMP_EQUAL, 5, 0, to_allow(at), MAKE_ONLY));
-    push(&|at| instruction(JUMP_UNEQUAL, 2, 0, to_deny(at), CHARACTER));
-    push(&|at| instruction(JUMP_EQUAL, 3, 0, to_allow(at), TERMINALS));
-    for (major, minors) in minors {
-        let behind = minors.len() as i16;
-        push(&|_| instruction(JUMP_UNEQUAL, 3, 0, behind, major));
-        for minor in minors {
-            push(&|at| instruction(JUMP_EQUAL, 4, 0, to_allow(at), *minor));
-        }
-    }
-    for verdict in [0, 1] {
-        program.push(instruction(0xb7, 0, 0, 0, verdict));
-        program.push(instruction(0x95, 0, 0, 0, 0));
-    }
-    program
-}
-
-const JUMP_EQUAL: u8 = 0x15;
-const JUMP_UNEQUAL: u8 = 0x55;
-
-/// One instruction of the kernel's machine: code, registers, offset, number.
-fn instruction(code: u8, target: u8, source: u8, offset: i16, number: u32) -> u64 {
-    u64::from(code)
-        | u64::from(target | source << 4) << 8
-        | u64::from(offset.cast_unsigned()) << 16
-        | u64::from(number) << 32
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    /// Runs the filter as the kernel would, on the few instructions that it uses.
-    fn allows(kind: u32, access: u32, major: u32, minor: u32) -> bool {
-        let program = device_filter();
-        let context = [kind | access << 16, major, minor];
-        let mut registers = [0u64; 11];
-        let mut at = 0usize;
-        loop {
-            let instruction = program[at];
-            at += 1;
-            let target = (instruction >> 8 & 15) as usize;
-            let source = (instruction >> 12 & 15) as usize;
-            let offset = (instruction >> 16) as i16;
-            let number = instruction >> 32;
-            let mut jump = |condition: bool| {
-                if condition {
-                    at = at.checked_add_signed(isize::from(offset)).unwrap();
-                }
-            };
-            match instruction as u8 {
-                0x61 => registers[target] = u64::from(context[offset as usize / 4]),
-                0xbf => registers[target] = registers[source],
-                0x77 => registers[target] >>= number,
-                0x57 => registers[target] &= number,
-                0xb7 => registers[target] = number,
-                JUMP_EQUAL => jump(registers[target] == number),
-                JUMP_UNEQUAL => jump(registers[target] != number),
-                0x95 => return registers[0] != 0,
-                other => panic!("instruction {other:#x}"),
-            }
-        }
-    }
-
-    #[test]
-    fn the_filter_allows_dockers_devices_and_no_others() {
-        let (block, character) = (1, 2);
-        let (make, read, read_write, all) = (1, 2, 6, 7);
-        for minor in 0..300 {
-            let memory = [3, 5, 7, 8, 9].contains(&minor);
-            assert_eq!(allows(character, read_write, 1, minor), memory, "1:{minor}");
-            assert_eq!(allows(character, read, 5, minor), minor <= 2, "5:{minor}");
-            assert!(allows(character, read_write, 136, minor));
-            assert!(allows(block, make, 254, minor) && allows(character, make, 243, minor));
-            assert!(!allows(block, read, 254, minor) && !allows(block, read, 136, minor));
-            assert!(!allows(character, read, 243, minor) && !allows(character, all, 243, minor));
-        }
-    }
 
     #[test]
     fn memory_is_spent_when_files_hold_next_to_none_of_it() {

@@ -36,11 +36,13 @@ impl HostFiles {
         write("hostname", &format!("{}\n", spec.hostname))?;
         write(HOSTS, &hosts)?;
         write(RESOLVER, &resolver)?;
+        crate::resolver::forward_to(nics.map_or(&[], |nics| &nics.dns))?;
         Ok(HostFiles { names, others, hosts, resolver })
     }
 
     /// The container has other NICs.
     pub fn follow(&mut self, nics: &GuestNics) -> Result<(), Trouble> {
+        crate::resolver::forward_to(&nics.dns)?;
         let hosts = hosts(&self.others, &self.names, nics);
         rewrite(HOSTS, &mut self.hosts, hosts)?;
         rewrite(RESOLVER, &mut self.resolver, resolver(nics))

@@ -18,17 +18,21 @@ mod capabilities;
 mod cgroup;
 mod clock;
 mod container;
+mod device_rules;
 mod devices;
 mod environment;
 mod errand;
 mod health;
 mod host_files;
+mod kernel_limits;
 mod lease;
+mod modprobe;
 mod modules;
 mod network;
 mod output;
 mod power;
 mod program;
+mod resolver;
 mod root;
 mod source;
 mod stall;
@@ -37,10 +41,18 @@ mod trouble;
 mod volumes;
 
 fn main() {
-    if std::env::args().nth(1).is_some_and(|word| word == berth_model::guest::REHEARSAL) {
+    if std::env::args_os().nth(1).is_some_and(|word| word == berth_model::guest::REHEARSAL) {
         // The container of a rehearsal: it says something and ends.
         let _nobody_may_listen = rustix::io::write(rustix::stdio::stdout(), b"rehearsed\n");
         return;
+    }
+    if std::env::args_os().next().is_some_and(|program| program == modprobe::PROGRAM) {
+        // The kernel passes `-q -- NAME`, and no open files.
+        if let Ok(console) = std::fs::File::options().write(true).open("/dev/console") {
+            let _errors_are_lost = rustix::stdio::dup2_stderr(console);
+        }
+        let name = std::env::args_os().next_back().unwrap_or_default();
+        std::process::exit(i32::from(!modprobe::load(&name.to_string_lossy())));
     }
     // On any other machine a power-off at the end would be a calamity.
     if std::process::id() != 1 {

@@ -1,6 +1,7 @@
 //! The kernel modules in the initramfs. A list names module files, one a line, each after its dependencies.
 //!
-//! The files take memory, so each is deleted once it is loaded or known not to be needed.
+//! The files take memory, so each is deleted once it is loaded or known not to be needed. All other modules come
+//! from the host, see [`crate::modprobe`].
 
 use crate::power::say;
 use crate::trouble::{Trouble, While as _};

@@ -18,6 +18,7 @@ pub enum Token {
     MemoryStall,
     /// The container's cgroup has news.
     Group,
+    Modules,
     Process(ProcessNumber, End),
 }
 
@@ -45,6 +46,7 @@ impl Token {
             Token::Log => 2,
             Token::MemoryStall => 3,
             Token::Group => 6,
+            Token::Modules => 7,
             Token::Process(None, end) => 4 | (end as u64) << 4,
             Token::Process(Some(number), end) => 5 | (end as u64) << 4 | u64::from(number) << 8,
         }
@@ -60,6 +62,7 @@ impl Token {
             4 => Token::Process(None, end()?),
             5 => Token::Process(Some((number >> 8) as u32), end()?),
             6 => Token::Group,
+            7 => Token::Modules,
             _ => return None,
         })
     }
@@ -219,8 +222,14 @@ mod tests {
 
     #[test]
     fn tokens_survive_the_kernel() {
-        let mut tokens =
-            vec![Token::Signals, Token::Agent, Token::Log, Token::MemoryStall, Token::Group];
+        let mut tokens = vec![
+            Token::Signals,
+            Token::Agent,
+            Token::Log,
+            Token::MemoryStall,
+            Token::Group,
+            Token::Modules,
+        ];
         for end in ENDS {
             for number in [MAIN, Some(0), Some(7), Some(u32::MAX)] {
                 tokens.push(Token::Process(number, end));

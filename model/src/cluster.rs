@@ -51,7 +51,7 @@ pub struct ClusterPolicy {
     pub admission: Admission,
     /// Whether a request may displace what has a lower priority.
     pub preemption: bool,
-    /// The CPU model that every host of the cluster can give, as QEMU names it.
+    /// [`crate::cpu::AUTO`], the name of a [`crate::cpu::CpuLevel`], or one of QEMU's CPU models.
     pub cpu_model: String,
 }
 
@@ -67,7 +67,7 @@ impl Default for ClusterPolicy {
             disk_reserve: Permille(0),
             admission: Admission::Off,
             preemption: false,
-            // Every x86-64-v2 instruction, and nothing that a host since 2009 lacks.
+            // Valid at every feature level. The configuration and the API give new clusters `auto`.
             cpu_model: "Nehalem".to_owned(),
         }
     }

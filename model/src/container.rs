@@ -229,6 +229,20 @@ pub struct Exit {
     pub error: String,
 }
 
+/// The error of [`Exit::lost_with_host`]. Schedulers recognise it, so it never changes.
+const LOST_WITH_HOST: &str = "the VM stopped without an exit status while its node was down";
+
+impl Exit {
+    /// Of a VM that was gone, with no exit status, when its node started: usually the host has rebooted.
+    pub fn lost_with_host() -> Exit {
+        Exit { code: 255, oom_killed: false, error: LOST_WITH_HOST.to_owned() }
+    }
+
+    pub fn is_lost_with_host(&self) -> bool {
+        self.error == LOST_WITH_HOST
+    }
+}
+
 /// A run that is over.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ended {
@@ -265,8 +279,8 @@ pub struct ContainerSpec {
     pub network: NetworkMode,
     /// Removed by the control plane once it has exited.
     pub auto_remove: bool,
-    /// Declared by the image or the client: paths, which live in the delta disk, and volumes. Read them
-    /// with [`Self::mounts`].
+    /// Declared by the image or the client: paths, which live in the delta disk, volumes and devices.
+    /// Read them with [`Self::mounts`].
     pub volumes: Vec<String>,
     pub exposed_ports: Vec<String>,
     /// `NAME -> address` lines for /etc/hosts.

@@ -43,9 +43,15 @@ impl FeatureLevel {
     pub const NAMED_MOUNTS: FeatureLevel = FeatureLevel(3);
     /// An endpoint can turn off the placement labels of `docker inspect`.
     pub const PLACEMENT_LABELS: FeatureLevel = FeatureLevel(3);
+    /// VMs that a host lost in a quick restart are recorded in an incident and started again.
+    pub const HOST_RESTARTS: FeatureLevel = FeatureLevel(4);
+    /// A cluster has a CPU level, which its hosts must have.
+    pub const CPU_LEVELS: FeatureLevel = FeatureLevel(4);
+    /// Containers can have devices of the guest kernel, and mount a subpath of a volume.
+    pub const DEVICES_AND_SUBPATHS: FeatureLevel = FeatureLevel(4);
     /// The highest that this build reads. Rises by one with each release that adds commands or changes
     /// what one does.
-    pub const NEWEST: FeatureLevel = FeatureLevel(3);
+    pub const NEWEST: FeatureLevel = FeatureLevel(4);
 }
 
 impl Default for FeatureLevel {

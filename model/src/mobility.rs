@@ -134,7 +134,7 @@ pub enum Obstacle {
     AlreadyThere { host: String },
     #[error(
         "{host} cannot take over running machines of its host, for their labels berth.migrates are \
-         missing or differ; move it cold, or give both the same berth and hypervisor"
+         missing or differ, or their CPUs are of different vendors; move it cold, or give both the same berth and hypervisor"
     )]
     Unlike { host: String },
     #[error("{host} does not reach {datastore}, and {why}")]

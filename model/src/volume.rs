@@ -13,6 +13,7 @@
 //! What takes time is a [`VolumeJob`] in the volume's record, one at a time. The fleet alone says what
 //! follows it.
 
+use crate::device::Device;
 use crate::ids::{DatastoreId, EndpointId, Epoch, VolumeId};
 use crate::meta::Meta;
 use crate::rule::Selector;
@@ -359,6 +360,7 @@ pub enum Mount {
     /// A directory of the delta, made if missing.
     Own(String),
     Volume(VolumeMount),
+    Device(Device),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -371,26 +373,34 @@ pub struct VolumeMount {
     /// The volume was created anonymous but is mounted by name, so it is not removed with this container.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub keep: bool,
+    /// The file or directory that is mounted, relative to the volume's root; empty for the whole volume.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub subpath: String,
     /// The volume as the fleet has it: only in what nodes and guests are told.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub found: Option<Box<Volume>>,
 }
 
 impl Mount {
-    /// Total: what is no `VolumeMount` is a directory.
+    /// Total: what is neither a volume nor a device is a directory.
     pub fn read(text: &str) -> Mount {
         // A path is not parsed in vain: it begins with a slash.
-        let mount = text.starts_with('{').then(|| serde_json::from_str(text).ok()).flatten();
-        mount.map_or_else(|| Mount::Own(text.to_owned()), Mount::Volume)
+        if !text.starts_with('{') {
+            return Mount::Own(text.to_owned());
+        }
+        serde_json::from_str(text)
+            .map(Mount::Volume)
+            .or_else(|_| serde_json::from_str(text).map(Mount::Device))
+            .unwrap_or_else(|_| Mount::Own(text.to_owned()))
     }
 
     pub fn text(&self) -> String {
-        match self {
-            Mount::Own(path) => path.clone(),
-            Mount::Volume(mount) => {
-                serde_json::to_string(mount).expect("texts and numbers under names")
-            }
-        }
+        let json = match self {
+            Mount::Own(path) => return path.clone(),
+            Mount::Volume(mount) => serde_json::to_string(mount),
+            Mount::Device(device) => serde_json::to_string(device),
+        };
+        json.expect("texts and numbers under names")
     }
 
     /// Where it is in the container.
@@ -398,6 +408,16 @@ impl Mount {
         match self {
             Mount::Own(path) => path,
             Mount::Volume(mount) => &mount.path,
+            Mount::Device(device) => &device.path,
+        }
+    }
+
+    /// Whether schedulers, nodes and guest agents of earlier releases would misread it.
+    pub fn is_device_or_subpath(&self) -> bool {
+        match self {
+            Mount::Own(_) => false,
+            Mount::Volume(mount) => !mount.subpath.is_empty(),
+            Mount::Device(_) => true,
         }
     }
 }
@@ -447,6 +467,7 @@ mod tests {
             read_only: true,
             copy: false,
             keep: false,
+            subpath: String::new(),
             found: Some(Box::new(volume)),
         }
     }

@@ -6,6 +6,7 @@
 mod addresses;
 
 use crate::datastore::{Look, Registrar, locks};
+use crate::hypervisor::GuestCpu;
 use crate::keeper::decide::LeaseState;
 use crate::networks::Networks;
 use crate::options::Settings;
@@ -13,7 +14,9 @@ use crate::switch::Introduction;
 use crate::topology::Topology;
 use berth_metrics::node::NodeMetrics;
 use berth_model::availability::{FENCES_LABEL, FENCES_STRONG, FENCES_WEAK};
+use berth_model::cpu::{CPU_LEVEL_LABEL, CPU_VENDOR_LABEL};
 use berth_model::datastore::DATASTORE_LABEL;
+use berth_model::device::DEVICES_LABEL;
 use berth_model::host::{Accelerator, HostFacts, NumaNode, NumaNodes, Supply};
 use berth_model::migration::{MIGRATES_LABEL, MIRRORS_LABEL};
 use berth_model::network::{
@@ -37,6 +40,7 @@ const OVERHEAD_KVM: Bytes = Bytes::mib(48);
 /// What stays as it is while the node runs.
 pub struct Machine {
     pub accelerator: Accelerator,
+    pub cpu: Option<GuestCpu>,
     /// Name and version of the hypervisor.
     pub hypervisor: String,
     /// The same for hosts that can have each other's machines.
@@ -123,6 +127,11 @@ impl Gatherer {
         }
         let capacity = capacity(settings)?;
         labels.insert(VOLUMES_LABEL.to_owned(), KNOWN.to_owned());
+        labels.insert(DEVICES_LABEL.to_owned(), KNOWN.to_owned());
+        if let Some(GuestCpu { level, vendor }) = self.machine.cpu.clone() {
+            labels.insert(CPU_LEVEL_LABEL.to_owned(), level.to_string());
+            labels.extend(vendor.map(|vendor| (CPU_VENDOR_LABEL.to_owned(), vendor)));
+        }
         labels.insert(MIGRATES_LABEL.to_owned(), self.machine.compatibility.clone());
         if self.machine.accelerator != Accelerator::Simulated {
             labels.insert(MIRRORS_LABEL.to_owned(), KNOWN.to_owned());

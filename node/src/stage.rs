@@ -233,6 +233,7 @@ pub fn mount(disk: &VolumeDisk) -> String {
         read_only: !disk.writes,
         copy: true,
         keep: false,
+        subpath: String::new(),
         found: Some(Box::new(volume.clone())),
     };
     Mount::Volume(mount).text()

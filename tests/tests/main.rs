@@ -14,6 +14,7 @@ mod datastores;
 mod engine;
 mod first_light;
 mod full_disk;
+mod guest_environment;
 mod images;
 mod inside;
 mod loss_of_processes;

@@ -8,11 +8,17 @@ const SMALL: [&str; 4] = ["--hosts", "1", "--replicas", "1"];
 /// What `script` prints in a container of the image. Neither loading nor running is given a time: the images
 /// are large, and a translated guest is slow.
 fn run(cell: &Cell, image: &str, script: &str) -> String {
+    run_with(cell, &[], image, script)
+}
+
+/// The same, with further flags of `docker run`.
+fn run_with(cell: &Cell, flags: &[&str], image: &str, script: &str) -> String {
     let docker = cell.docker(1);
     let archive = Cell::image_archive(image);
     let load = ["load", "-i", archive.to_str().expect("a text path")];
     let mut said = String::new();
-    for command in [&load[..], &["run", "--rm", image, "bash", "-c", script]] {
+    let run = [&["run", "--rm"], flags, &[image, "bash", "-c", script]].concat();
+    for command in [&load[..], &run] {
         let output = docker.command(command).output().expect("the `docker` client is on PATH");
         said = String::from_utf8_lossy(&output.stdout).into_owned();
         let errors = String::from_utf8_lossy(&output.stderr);
@@ -43,15 +49,20 @@ fn servers_withstand_their_benchmarks() {
     assert_eq!(said.matches("requests per second").count(), 2, "{said}");
     assert!(said.ends_with("\n1\n"), "all was written to one key: {said}");
 
-    claim("ab against nginx");
-    let said = run(&cell, "nginx", "nginx; ab -q -n 300 -c 10 http://127.0.0.1/ | tr -s ' '");
+    claim("ab against nginx, at a port that iptables redirects with both of its backends");
+    let script =
+        "set -e; nginx; redirect='-t nat -A OUTPUT -p tcp -j REDIRECT --to-ports 80 --dport'
+                  iptables-legacy $redirect 81; iptables-nft $redirect 82; : </dev/tcp/127.0.0.1/81
+                  ab -q -n 300 -c 10 http://127.0.0.1:82/ | tr -s ' '";
+    let said = run_with(&cell, &["--cap-add", "NET_ADMIN"], "nginx", script);
     require(&said, &["Complete requests: 300\n", "Failed requests: 0\n"]);
     assert!(!said.contains("Non-2xx"), "{said}");
 
-    claim("pgbench");
-    let script = "set -e; pg_ctlcluster 15 main start; \
-                  su postgres -c 'pgbench -i -q 2>&1; pgbench -c 4 -t 25'";
-    let said = run(&cell, "postgres", script);
+    claim("initdb takes a new volume, as at the official image's first start; pgbench");
+    let script = "set -e; export PGDATA=/var/lib/postgresql/data; install -d -o postgres $PGDATA /var/run/postgresql; \
+                  su postgres -c 'set -e; PATH=/usr/lib/postgresql/15/bin:$PATH; initdb --no-sync; \
+                  pg_ctl start -t 600 -l /tmp/log; pgbench -i -q 2>&1; pgbench -c 4 -t 25'";
+    let said = run_with(&cell, &["-v", "/var/lib/postgresql/data"], "postgres", script);
     require(&said, &["actually processed: 100/100\n", "failed transactions: 0 "]);
 }
 

@@ -28,10 +28,11 @@ fn allowed_edges() -> BTreeMap<&'static str, BTreeSet<&'static str>> {
         ("berth-metrics", &[]),
         ("berth-raft", &["wire", "metrics"]),
         ("berth-scheduler", &["model", "raft", "wire", "metrics"]),
-        ("berth-node", &["model", "wire", "metrics", "lz4"]),
+        ("berth-node", &["model", "wire", "metrics", "lz4", "tar"]),
+        ("berth-tar", &[]),
         ("berth-lz4", &[]),
         ("berth-api", &["model", "scheduler", "wire", "metrics"]),
-        ("berth-guest", &["model", "wire"]),
+        ("berth-guest", &["model", "wire", "tar"]),
         ("berth-client", &["model", "wire"]),
         ("berth-simulate", &["model", "raft", "scheduler", "node", "wire", "metrics"]),
         (

@@ -107,7 +107,7 @@ fn volumes_are_listed_and_removed(docker: &Docker) {
 
     claim("with nocopy a new one stays empty");
     let bare = ["run", "--rm", "-v", "bare:/var/spool:nocopy", "busybox", "ls", "/var/spool"];
-    assert_eq!(docker.ok(&bare), "lost+found");
+    assert_eq!(docker.ok(&bare), "");
 }
 
 fn one_writes_or_several_read(docker: &Docker) {

@@ -1,5 +1,5 @@
-//! What a host needs to start a container VM: `vmlinuz`, `initramfs.img` and `assets.json`, which
-//! says what the two are made of: `{kernel_release, kernel_sha256, agent_sha256}`.
+//! What a host needs to start a container VM: `vmlinuz`, `initramfs.img`, `modules/<kernel release>/` and
+//! `assets.json`, which says what they are made of: `{kernel_release, kernel_sha256, agent_sha256}`.
 //!
 //! The directory is named after its content, so an asset never changes under a running container VM
 //! and is only made again when kernel, agent or modules did change.
@@ -21,7 +21,7 @@ use crate::packages::Apt;
 use crate::steps::Steps;
 
 /// Raised when the layout of the initramfs changes.
-const LAYOUT: u32 = 2;
+const LAYOUT: u32 = 3;
 
 /// Fetches the kernel, builds the agent, and returns the directory.
 pub fn prepare(
@@ -75,8 +75,9 @@ fn assemble(
     let tree = ModuleTree::read(&kernel.modules)?;
     let (boot, mut nfs) = (tree.load_order(boot)?, tree.load_order(nfs)?);
     nfs.retain(|module| boot.iter().all(|loaded| loaded.name != module.name));
-    let initramfs = initramfs::build(&agent_bytes, &boot, &nfs)?;
     cache.publish(&entry, |folder| {
+        let index = tree.export(&folder.join("modules").join(&kernel.release))?;
+        let initramfs = initramfs::build(&agent_bytes, &boot, &nfs, &index)?;
         let files = [
             ("vmlinuz", image.as_slice()),
             ("initramfs.img", &initramfs),

@@ -1,7 +1,8 @@
 //! The initramfs: the guest agent as `/init`, and the kernel modules that it loads first.
 //!
 //! `/modules/NAME.ko` are the files, `/modules/order` names them one a line in the order in which
-//! they can be loaded at boot, and `/modules/nfs` those of the NFS client. The same input gives the same bytes. It is not compressed: the guest would
+//! they can be loaded at boot, and `/modules/nfs` those of the NFS client. `/modules/index` lists what a guest
+//! can fetch from its node. The same input gives the same bytes. It is not compressed: the guest would
 //! spend more time on unpacking it than the host saves on reading it.
 
 use std::io::Write;
@@ -14,12 +15,13 @@ use crate::kernel_modules::Module;
 /// Mount points that exist before the agent runs.
 const DIRECTORIES: [&str; 6] = ["dev", "proc", "sys", "run", "tmp", "modules"];
 
-pub fn build(agent: &[u8], boot: &[Module], nfs: &[Module]) -> Result<Vec<u8>> {
+pub fn build(agent: &[u8], boot: &[Module], nfs: &[Module], index: &str) -> Result<Vec<u8>> {
     let mut archive = Archive { bytes: Vec::new(), entries: 0 };
     for directory in DIRECTORIES {
         archive.add(directory, ModeFileType::Directory, 0o755, &[])?;
     }
     archive.add("init", ModeFileType::Regular, 0o755, agent)?;
+    archive.add("modules/index", ModeFileType::Regular, 0o644, index.as_bytes())?;
     for (list, modules) in [("modules/nfs", nfs), ("modules/order", boot)] {
         let mut order = String::new();
         for module in modules {
@@ -59,8 +61,8 @@ mod tests {
         let module = |name: &&str| Module { name: (*name).to_owned(), bytes: b"code".to_vec() };
         let modules: Vec<Module> = modules.iter().map(module).collect();
         let nfs = [module(&"nfsv4")];
-        let archive = build(b"agent", &modules, &nfs).unwrap();
-        assert_eq!(archive, build(b"agent", &modules, &nfs).unwrap());
+        let archive = build(b"agent", &modules, &nfs, "module tun\n").unwrap();
+        assert_eq!(archive, build(b"agent", &modules, &nfs, "module tun\n").unwrap());
         let mut rest = archive.as_slice();
         let mut entries = Vec::new();
         loop {
@@ -84,6 +86,7 @@ mod tests {
         assert_eq!(find("modules/virtio_blk.ko").1, 0o100644);
         assert_eq!(find("modules/order").2, "virtio_ring.ko\nvirtio_blk.ko\n");
         assert_eq!((&*find("modules/nfs").2, &*find("modules/nfsv4.ko").2), ("nfsv4.ko\n", "code"));
+        assert_eq!(find("modules/index").2, "module tun\n");
         assert_eq!(find("dev").1, 0o040755);
     }
 

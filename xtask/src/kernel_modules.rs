@@ -66,6 +66,30 @@ impl ModuleTree {
         Ok(order)
     }
 
+    /// Writes every module to `folder` as `NAME.ko`, for guests to load on demand, and returns the index in which
+    /// they look names up: lines `module NAME DEPENDENCY...`, in load order, and `alias PATTERN NAME`.
+    pub fn export(&self, folder: &Path) -> Result<String> {
+        fs::create_dir_all(folder).with_context(|| format!("cannot make {}", folder.display()))?;
+        let mut all = BTreeMap::new();
+        for (name, file) in &self.files {
+            let (bytes, target) = (uncompressed(file)?, folder.join(format!("{name}.ko")));
+            fs::write(&target, &bytes)
+                .with_context(|| format!("cannot write {}", target.display()))?;
+            all.insert(name.as_str(), about(&bytes).unwrap_or_default());
+        }
+        let mut lines = Vec::new();
+        for (name, about) in &all {
+            let mut order = Vec::new();
+            dependencies(&all, name, &mut BTreeSet::new(), &mut order);
+            order.rotate_right(1);
+            lines.push(format!("module {}\n", order.join(" ")));
+            // Those with a colon name hardware, which a guest does not have.
+            let aliases = about.aliases.iter().filter(|alias| !alias.contains([':', ' ']));
+            lines.extend(aliases.map(|it| format!("alias {} {name}\n", it.replace('-', "_"))));
+        }
+        Ok(lines.concat())
+    }
+
     fn visit(
         &self,
         name: &str,
@@ -110,6 +134,22 @@ impl ModuleTree {
             self.aliases.get_or_init(|| aliases);
         }
         Ok(self.aliases.get().and_then(|aliases| aliases.get(name).cloned()))
+    }
+}
+
+/// Appends the modules that `name` needs or wants, then `name`. Those without a file are built in or absent.
+fn dependencies<'a>(
+    all: &BTreeMap<&'a str, About>,
+    name: &str,
+    seen: &mut BTreeSet<&'a str>,
+    order: &mut Vec<&'a str>,
+) {
+    let Some((name, about)) = all.get_key_value(name.replace('-', "_").as_str()) else { return };
+    if seen.insert(name) {
+        for needed in about.wants_before.iter().chain(&about.depends) {
+            dependencies(all, needed, seen, order);
+        }
+        order.push(name);
     }
 }
 
@@ -188,8 +228,8 @@ mod tests {
     use super::*;
     use crate::elf::tests::file_with_section;
 
-    /// A tree from lines `path: fields`, and the names of the order for `wanted`.
-    fn check(files: &[(&str, &str)], builtin: &str, wanted: &str) -> Result<String> {
+    /// A tree from lines `path: fields`.
+    fn tree(files: &[(&str, &str)], builtin: &str) -> tempfile::TempDir {
         let folder = tempfile::tempdir().unwrap();
         for (path, fields) in files {
             let path = folder.path().join(path);
@@ -198,6 +238,12 @@ mod tests {
             fs::write(path, file_with_section(".modinfo", modinfo.as_bytes())).unwrap();
         }
         fs::write(folder.path().join("modules.builtin"), builtin).unwrap();
+        folder
+    }
+
+    /// The names of the order for `wanted`.
+    fn check(files: &[(&str, &str)], builtin: &str, wanted: &str) -> Result<String> {
+        let folder = tree(files, builtin);
         let order = ModuleTree::read(folder.path())?.load_order(&parse_wanted(wanted))?;
         Ok(order.into_iter().map(|module| module.name).collect::<Vec<_>>().join(" "))
     }
@@ -250,5 +296,20 @@ mod tests {
     fn a_missing_dependency_is_an_error_that_names_both() {
         let error = check(&[("fs.ko", "depends=gone")], "", "fs").unwrap_err().to_string();
         assert_eq!(error, "module fs needs gone, which is not there");
+    }
+
+    #[test]
+    fn the_export_has_every_file_and_an_index_without_hardware_aliases() {
+        let files = [
+            ("net/nf-nat.ko", "depends=track,built_in alias=nft-chain-2-nat alias=pci:v1*"),
+            ("net/track.ko", "depends=crc"),
+            ("lib/crc.ko", "depends="),
+        ];
+        let (source, target) = (tree(&files, ""), tempfile::tempdir().unwrap());
+        let index = ModuleTree::read(source.path()).unwrap().export(target.path()).unwrap();
+        let expected =
+            "module crc\nmodule nf_nat crc track\nalias nft_chain_2_nat nf_nat\nmodule track crc\n";
+        assert_eq!(index, expected);
+        assert!(target.path().join("nf_nat.ko").is_file());
     }
 }

@@ -263,6 +263,20 @@ impl Call {
         self.request.body_mut().read(limit).await
     }
 
+    /// As [`Self::body`], of a request that only an environment or arguments make large.
+    pub async fn body_with_environment(&mut self, limit: usize) -> Result<Bytes, DockerError> {
+        self.body(limit).await.map_err(|mut error| {
+            if error.status == hyper::StatusCode::PAYLOAD_TOO_LARGE {
+                error.message = format!(
+                    "environment, arguments and other settings are over the limit of {} KiB \
+                     together; pass large values in a file with `docker cp` or a volume",
+                    limit >> 10
+                );
+            }
+            error
+        })
+    }
+
     pub fn is_head(&self) -> bool {
         self.request.method() == Method::HEAD
     }

@@ -13,6 +13,7 @@ use actix_web::HttpResponse;
 use actix_web::http::StatusCode;
 use berth_model::cluster::ClusterPolicy;
 use berth_model::command::CommandBody;
+use berth_model::cpu::{AUTO, CpuLevel};
 use berth_model::event::Subject;
 use berth_model::view::{
     AdmissionView, ClusterPolicyView, ListView, PolicyRequest, PortHosts, bounds,
@@ -128,7 +129,8 @@ async fn put(call: Call) -> Result<HttpResponse, Problem> {
 /// The same for a request that comes again, whatever it changed before.
 fn set(fleet: &Fleet, cluster: ClusterId, wanted: PolicyRequest) -> Result<CommandBody, Problem> {
     let ports = wanted.published_ports.unwrap_or_default();
-    let policy = policy(fleet, wanted)?;
+    let present = fleet.cluster(cluster).ok_or_else(|| gone("cluster"))?;
+    let policy = policy(fleet, wanted, &present.policy.cpu_model)?;
     if fleet.feature_level() >= FeatureLevel::NETWORKS {
         let ports_where_it_runs = ports == PortHosts::WhereItRuns;
         return Ok(CommandBody::SetUpCluster { cluster, policy, ports_where_it_runs });
@@ -144,8 +146,10 @@ fn set(fleet: &Fleet, cluster: ClusterId, wanted: PolicyRequest) -> Result<Comma
 
 /// That of a cluster that is made: what is no part of it comes with the first change.
 pub fn policy_of_new(fleet: &Fleet, wanted: PolicyRequest) -> Result<ClusterPolicy, Problem> {
+    let has_levels = fleet.feature_level() >= FeatureLevel::CPU_LEVELS;
+    let cpu_model = if has_levels { AUTO } else { CpuLevel::V2.model() };
     match wanted.published_ports {
-        None | Some(PortHosts::EveryHost) => policy(fleet, wanted),
+        None | Some(PortHosts::EveryHost) => policy(fleet, wanted, cpu_model),
         Some(PortHosts::WhereItRuns) => {
             let detail = "policy.published_ports: it is set once the cluster is there, by \
                           PUT /v1/policies/{cluster}";
@@ -154,8 +158,14 @@ pub fn policy_of_new(fleet: &Fleet, wanted: PolicyRequest) -> Result<ClusterPoli
     }
 }
 
-/// A policy as a client wrote it.
-fn policy(fleet: &Fleet, wanted: PolicyRequest) -> Result<ClusterPolicy, Problem> {
+/// A policy as a client wrote it. `cpu_model` applies if it names none.
+fn policy(fleet: &Fleet, wanted: PolicyRequest, cpu_model: &str) -> Result<ClusterPolicy, Problem> {
+    let cpu_model = wanted.cpu_model.unwrap_or_else(|| cpu_model.to_owned());
+    let is_level = cpu_model == AUTO || CpuLevel::named(&cpu_model).is_some();
+    if is_level && fleet.feature_level() < FeatureLevel::CPU_LEVELS {
+        let detail = "cpu_model: some schedulers run an older release; name one of QEMU's models";
+        return Err(Problem::new(Kind::NotSupported, detail).at("cpu_model"));
+    }
     let default = ClusterPolicy::default();
     let permille = |wanted: Option<u32>, default| wanted.map_or(default, Permille);
     Ok(ClusterPolicy {
@@ -185,6 +195,6 @@ fn policy(fleet: &Fleet, wanted: PolicyRequest) -> Result<ClusterPolicy, Problem
             }
         },
         preemption: wanted.preemption.unwrap_or(default.preemption),
-        cpu_model: wanted.cpu_model.unwrap_or(default.cpu_model),
+        cpu_model,
     })
 }

@@ -1,6 +1,7 @@
 //! A client that is refused while it uploads gets the answer, and not a broken pipe.
 
 use crate::cell::{http, with_cell};
+use serde_json::json;
 
 #[test]
 fn a_refused_upload_can_be_sent_to_its_end() {
@@ -18,5 +19,30 @@ fn a_refused_upload_can_be_sent_to_its_end() {
             let answer = http::request(cell.docker, method, path, &[], &body).await;
             assert_eq!(answer.status, status, "{path}: {answer:?}");
         }
+    });
+}
+
+#[test]
+fn a_large_environment_is_kept_whole_or_refused_with_the_limit() {
+    with_cell(1, |cell| async move {
+        cell.load_busybox().await;
+        let variables = |count| -> Vec<String> {
+            (0..count).map(|number| format!("V{number}={}", "x".repeat(100_000))).collect()
+        };
+        let id = cell.created("large", &["sleep"], json!({"Env": variables(7)})).await;
+        let shown = cell.get(&format!("/containers/{id}/json")).await.json();
+        let shown = shown["Config"]["Env"].as_array().unwrap();
+        assert!(variables(7).into_iter().all(|variable| shown.contains(&json!(variable))));
+
+        let labels = json!({"Image": "busybox", "Labels": {"large": "x".repeat(400_000)}});
+        for body in [json!({"Image": "busybox", "Env": variables(8)}), labels] {
+            let refused = cell.create("", body).await;
+            assert_eq!(refused.status, 413);
+            assert!(refused.message().contains("limit of 768 KiB"), "{}", refused.message());
+        }
+        assert_eq!(cell.post(&format!("/containers/{id}/start")).await.status, 204);
+        let exec = json!({"Cmd": ["true"], "Env": variables(2)});
+        let refused = cell.send(&format!("/containers/{id}/exec"), exec).await;
+        assert!(refused.message().contains("limit of 128 KiB"), "{}", refused.message());
     });
 }

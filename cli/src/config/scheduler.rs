@@ -278,7 +278,7 @@ fn disk_overcommit() -> u32 {
 }
 
 fn cpu_model() -> String {
-    ClusterPolicy::default().cpu_model
+    berth_model::cpu::AUTO.to_owned()
 }
 
 impl ClusterSection {

@@ -111,7 +111,12 @@ fn story(incident: &IncidentView) -> String {
     let IncidentView { number, host, cluster, began_at_ms, .. } = incident;
     let after = |at_ms: u64| format!("+{}", units::seconds(at_ms.saturating_sub(*began_at_ms)));
     let is_cut = incident.finding == Finding::DatastoreLost;
-    let what = if is_cut { "lost a datastore" } else { "was called silent" };
+    let is_unnoticed = incident.timeline.first().is_some_and(|step| step.what == "returned");
+    let what = match (is_cut, is_unnoticed) {
+        (true, _) => "lost a datastore",
+        (false, true) => "restarted and reported lost VMs",
+        (false, false) => "was called silent",
+    };
     let mut text = format!(
         "incident {number} ({}): {host} of {cluster} {what} at {}\n",
         state(incident),

@@ -156,7 +156,7 @@ pub struct Defaults {
     #[arg(long, value_name = "WANTED")]
     cold_boot: Option<bool>,
     /// Whether `docker inspect` and `docker ps` add the labels berth.host, berth.cluster and berth.datastore.
-    /// Turn them off for tools that compare labels, such as Terraform.
+    /// Turn them off for tools that compare labels, such as Ansible with strict comparisons.
     #[arg(long, value_name = "SHOWN")]
     placement_labels: Option<bool>,
 }

@@ -71,6 +71,7 @@ impl Made {
             read_only: false,
             copy: true,
             keep: false,
+            subpath: String::new(),
             found: Some(Box::new(self.volume.clone())),
         }
     }
@@ -103,7 +104,7 @@ fn volume_outlives_container(parts: &Parts) -> Outcome<String> {
     let script = "ls -A /data; cat /etc/plain /etc/hostname; ls -A /etc | tr '\\n' ' '; \
                   echo one > /data/one; echo two > /etc/two";
     let (out, err, _) = finish(boot()?, &with(mounts(), script))?;
-    let etc_has = "group hostname hosts lost+found passwd plain resolv.conf ";
+    let etc_has = "group hostname hosts lost+found mtab passwd plain resolv.conf ";
     check("first", format!("{out}{err}"), format!("lost+found\nnot a program\nbox\n{etc_has}"))?;
     let clean = look_into(&data.disk, "/one")?;
     check("disk of an ended container", clean, ("one\n".to_string(), true))?;

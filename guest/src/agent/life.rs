@@ -12,7 +12,7 @@ use crate::source::{End, MAIN, Source, Token};
 use crate::stall::StallWatch;
 use crate::trouble::{Trouble, While as _};
 use crate::volumes::Volumes;
-use crate::{cgroup, clock, devices, network};
+use crate::{cgroup, clock, devices, modprobe, network};
 use berth_model::guest::{
     ExitCause, ExitStatus, GuestSpec, GuestToHost, LOG_PORT, Standing, StartFailure,
 };
@@ -76,7 +76,6 @@ impl Agent {
                 Err(trouble) => say(&trouble.text()),
             }
         }
-        network::begin()?;
         if let Some(nics) = &nics {
             self.interfaces.follow(&nics.nics, &mut self.uevents)?;
         }
@@ -85,6 +84,8 @@ impl Agent {
         }
         if self.rehearsing {
             super::rehearsal::provide_program()?;
+        } else {
+            modprobe::install()?;
         }
         Process::start(spec, &self.poller)
     }

@@ -14,6 +14,7 @@ mod beside;
 mod frozen;
 mod health;
 mod life;
+mod module_relay;
 mod node;
 mod rehearsal;
 mod streams;
@@ -53,6 +54,8 @@ pub struct Agent {
     poller: Poller,
     signals: Source,
     port: Source,
+    /// Requests for kernel modules.
+    modules: Source,
     /// Opened by `Setup`: a machine that only shows that guests come up has none.
     log: Option<Source>,
     uevents: Uevents,
@@ -129,6 +132,7 @@ pub fn run(machine: Machine) -> Result<&'static str, Trouble> {
     let mut agent = Agent {
         signals: Source::register(&poller, Token::Signals, machine.signals)?,
         port: Source::register(&poller, Token::Agent, machine.agent)?,
+        modules: module_relay::listen(&poller)?,
         log: None,
         poller,
         uevents: machine.uevents,
@@ -176,6 +180,7 @@ impl Agent {
         match token {
             Token::Signals => self.signals.woken(),
             Token::Agent => self.port.woken(),
+            Token::Modules => self.modules.woken(),
             Token::Log => {
                 if let Some(log) = &mut self.log {
                     log.woken();
@@ -210,6 +215,7 @@ impl Agent {
         let mut moved = self.hear_node()?;
         moved |= self.hear_container()?;
         moved |= self.reap()?;
+        moved |= self.relay_module_request();
         self.pass_signals();
         moved |= self.carry_output();
         moved |= self.carry_stdin();

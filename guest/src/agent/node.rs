@@ -100,6 +100,7 @@ impl Agent {
             }
             HostToGuest::FreezeVolume { volume, seconds } => self.freeze_volume(volume, seconds),
             HostToGuest::SetNics(nics) => self.set_nics(nics),
+            HostToGuest::Module(chunk) => self.relay_module_chunk(&chunk),
             HostToGuest::PowerOff => {
                 // Who writes to a frozen volume does not even die.
                 self.frozen.hurry();

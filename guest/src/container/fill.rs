@@ -91,7 +91,7 @@ fn copy(from: &Path, to: &Path, names: &mut BTreeMap<(u64, u64), PathBuf>) -> Re
     Properties::of_file(from, &found).set(to).during(writing)
 }
 
-/// But for what each ext4 file system has at its top. One that cannot be read is not known to be.
+/// But for the `lost+found` of volumes that earlier releases formatted. One that cannot be read is not known to be.
 fn is_empty(directory: &Path) -> bool {
     fs::read_dir(directory).is_ok_and(|mut entries| {
         entries.all(|entry| entry.is_ok_and(|entry| entry.file_name() == LOST))

@@ -4,7 +4,7 @@
 use super::{Given, guard, mounts, terminal, verdict};
 use crate::account::{self, Account};
 use crate::trouble::{Trouble, While as _};
-use crate::{calls, capabilities, cgroup, environment, program};
+use crate::{calls, capabilities, cgroup, environment, modprobe, program};
 use berth_model::confinement::{Ulimit, UlimitResource};
 use berth_model::guest::{Capabilities, GuestSpec, ProcessSpec, StartFailure, Stdio};
 use rustix::fd::{AsFd as _, OwnedFd};
@@ -105,6 +105,12 @@ fn surround(spec: &GuestSpec) -> Result<(), Trouble> {
 }
 
 fn prepare(spec: &GuestSpec, given: &Given) -> Result<Program, StartFailure> {
+    let may_filter = |admin| spec.process.capabilities.contains(admin);
+    if Capabilities::named("NET_ADMIN").is_some_and(may_filter) {
+        // The kernel loads all of netfilter on demand, except what `iptables-legacy` talks to.
+        modprobe::load("ip_tables");
+        modprobe::load("ip6_tables");
+    }
     surround(spec)?;
     let account = account::look_up(&spec.process.user, &spec.process.groups)
         .map_err(|text| StartFailure { code: 128, text })?;
@@ -191,7 +197,11 @@ fn limit(process: &ProcessSpec) -> Result<(), Trouble> {
     let limit = Rlimit { current: Some(OPEN_FILES), maximum: Some(OPEN_FILES) };
     setrlimit(Resource::Nofile, limit).during(|| "set the limit of open files")?;
     let limit = Rlimit { current: None, maximum: None };
-    for (resource, name) in [(Resource::Nproc, "processes"), (Resource::Core, "core files")] {
+    for (resource, name) in [
+        (Resource::Nproc, "processes"),
+        (Resource::Sigpending, "pending signals"),
+        (Resource::Core, "core files"),
+    ] {
         setrlimit(resource, limit).during(|| format!("set the limit of {name}"))?;
     }
     for Ulimit { resource, soft, hard } in &process.ulimits {

@@ -7,14 +7,17 @@
 //! links in the image lead nowhere else.
 
 use super::volumes::{Taken, Volumes};
-use crate::host_files;
+use crate::power::say;
 use crate::root::{BASE, DELTA, HOST_FILES, ROOT};
 use crate::trouble::{Trouble, While as _};
+use crate::{device_rules, host_files};
 use berth_model::confinement::{MASKED_PATHS, READ_ONLY_PATHS};
+use berth_model::device::{Device, DeviceKind};
 use berth_model::guest::{GuestSpec, TmpfsMount};
 use berth_model::volume::Mount;
 use rustix::fd::OwnedFd;
 use rustix::fs::{CWD, FileType, Mode, chmod, makedev, mknodat, symlink};
+use rustix::io::Errno;
 use rustix::mount::{
     MountFlags, MountPropagationFlags, MoveMountFlags, OpenTreeFlags, UnmountFlags, mount,
     mount_bind_recursive, mount_change, mount_move, mount_remount, move_mount, open_tree, unmount,
@@ -27,6 +30,10 @@ use std::path::Path;
 
 const NO_SUID_DEV_EXEC: MountFlags =
     MountFlags::NOSUID.union(MountFlags::NODEV).union(MountFlags::NOEXEC);
+
+/// The kernel's defaults for a tmpfs, in bytes and inodes, scale with the machine's memory. With these and a size
+/// of 100%, the container's memory limit comes first.
+const TMPFS_INODES: u64 = 8 << 20;
 
 /// Name, major, minor, permissions of the devices in /dev.
 const DEVICES: [(&str, u32, u32); 6] = [
@@ -65,6 +72,8 @@ pub fn enter(spec: &GuestSpec) -> Result<(), Trouble> {
     volumes.look_at_image();
     kernel_file_systems(spec)?;
     devices()?;
+    // A full disk must not keep a container from starting.
+    docker_files().unwrap_or_else(|trouble| say(&trouble.text()));
     for (path, place) in outer_first(places(spec, &volumes)) {
         match place {
             Place::Tmpfs(wanted) => mount_tmpfs(wanted)?,
@@ -72,6 +81,7 @@ pub fn enter(spec: &GuestSpec) -> Result<(), Trouble> {
             Place::Volume(taken) => taken.mount()?,
         }
     }
+    device_rules::requested(spec).iter().try_for_each(make_device)?;
     for (name, file) in host_files::NAMES.iter().zip(&files) {
         let path = format!("/etc/{name}");
         // It may be there in a volume that cannot be written.
@@ -115,13 +125,9 @@ fn mount_tmpfs(wanted: &TmpfsMount) -> Result<(), Trouble> {
         chmod(path, Mode::from_raw_mode(mode)).during(|| format!("set the mode of {path}"))?;
     }
     let (uid, gid) = wanted.owner;
-    let mut data = format!("mode={mode:o},uid={uid},gid={gid}");
-    if let Some(size) = wanted.size {
-        data.push_str(&format!(",size={}", size.0));
-    }
-    if let Some(inodes) = wanted.inodes {
-        data.push_str(&format!(",nr_inodes={inodes}"));
-    }
+    let size = wanted.size.map_or("100%".to_owned(), |size| size.0.to_string());
+    let inodes = wanted.inodes.unwrap_or(TMPFS_INODES);
+    let data = format!("mode={mode:o},uid={uid},gid={gid},size={size},nr_inodes={inodes}");
     let mut flags = MountFlags::empty();
     flags.set(MountFlags::NOSUID, !wanted.suid);
     flags.set(MountFlags::NODEV, !wanted.devices);
@@ -203,7 +209,7 @@ pub fn make_directory(path: &str) -> Result<(), Trouble> {
 fn kernel_file_systems(spec: &GuestSpec) -> Result<(), Trouble> {
     let no_suid_exec = MountFlags::NOSUID | MountFlags::NOEXEC;
     let read_only = MountFlags::RDONLY | NO_SUID_DEV_EXEC;
-    let shm = c_string(format!("mode=1777,size={}", spec.shm_size.0))?;
+    let shm = c_string(format!("mode=1777,size={},nr_inodes={TMPFS_INODES}", spec.shm_size.0))?;
     let mounts: [(&str, &str, MountFlags, &CStr); 7] = [
         ("proc", "/proc", NO_SUID_DEV_EXEC, c""),
         ("tmpfs", "/dev", MountFlags::NOSUID | MountFlags::STRICTATIME, c"mode=755,size=65536k"),
@@ -238,6 +244,44 @@ fn devices() -> Result<(), Trouble> {
     Ok(())
 }
 
+/// A node that is there already stays, as with runc.
+fn make_device(device: &Device) -> Result<(), Trouble> {
+    let path = Path::new(&device.path);
+    let (Some(parent), Some(major), Some(minor)) = (path.parent(), device.major, device.minor)
+    else {
+        // Only a rule.
+        return Ok(());
+    };
+    let kind = match device.kind {
+        DeviceKind::Block => FileType::BlockDevice,
+        DeviceKind::Character | DeviceKind::All => FileType::CharacterDevice,
+    };
+    let (mode, doing) = (Mode::from_raw_mode(0o666), || format!("make {}", device.path));
+    fs::create_dir_all(parent).during(doing)?;
+    match mknodat(CWD, path, kind, mode, makedev(major, minor)) {
+        Err(Errno::EXIST) => Ok(()),
+        made => made.and_then(|()| chmod(path, mode)).during(doing),
+    }
+}
+
+/// What Docker's init layer adds to every image, beside the host files.
+fn docker_files() -> Result<(), Trouble> {
+    const MARKER: &str = "/.dockerenv";
+    const MOUNT_TABLE: &str = "/etc/mtab";
+    if fs::symlink_metadata(MARKER).is_err() {
+        make_file(MARKER)?;
+        chmod(MARKER, Mode::from_raw_mode(0o755)).during(|| format!("make {MARKER}"))?;
+    }
+    match fs::symlink_metadata(MOUNT_TABLE) {
+        Ok(found) if found.is_file() => {
+            fs::remove_file(MOUNT_TABLE).during(|| format!("replace {MOUNT_TABLE}"))?;
+        }
+        Ok(_) => return Ok(()),
+        Err(_) => make_directory("/etc")?,
+    }
+    symlink("/proc/mounts", MOUNT_TABLE).during(|| format!("link {MOUNT_TABLE}"))
+}
+
 /// The host files as mounts that hang nowhere yet.
 fn detached_host_files() -> Result<Vec<OwnedFd>, Trouble> {
     let flags = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC;
@@ -258,7 +302,7 @@ pub fn attach(mount: &OwnedFd, target: &str) -> Result<(), Trouble> {
 
 /// Makes an empty file if there is none, at the end of links if need be: images have
 /// /etc/resolv.conf lead to places that only a running system fills.
-fn make_file(path: &str) -> Result<(), Trouble> {
+pub fn make_file(path: &str) -> Result<(), Trouble> {
     let mut target = Path::new(path).to_path_buf();
     for _ in 0..8 {
         if let Some(parent) = target.parent() {

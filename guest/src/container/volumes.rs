@@ -7,7 +7,7 @@
 //! offered to it at the container's first start and not again, where Docker offers it when the container is
 //! created.
 
-use super::mounts::{attach, make_directory};
+use super::mounts::{attach, make_directory, make_file};
 use super::{fill, nfs};
 use crate::root::DELTA;
 use crate::trouble::{Trouble, While as _};
@@ -15,7 +15,8 @@ use crate::volumes::{home, mounted, mounts};
 use berth_model::guest::GuestSpec;
 use berth_model::volume::{Volume, VolumeMount, VolumePlace};
 use rustix::fd::{AsRawFd as _, OwnedFd};
-use rustix::fs::{CWD, Mode, OFlags, open, openat};
+use rustix::fs::{FileType, Mode, OFlags, ResolveFlags, fstat, open, openat, openat2};
+use rustix::io::Errno;
 use rustix::mount::{MountFlags, OpenTreeFlags, UnmountFlags, mount_remount, open_tree, unmount};
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -61,9 +62,7 @@ impl Volumes {
         }
         let mut mounts = Vec::new();
         for (mount, volume) in &wanted {
-            let flags = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC;
-            let files = open_tree(CWD, place(volume), flags)
-                .during(|| format!("take volume {}", volume.name))?;
+            let files = detach(volume, &mount.subpath)?;
             mounts.push(Taken { mount: mount.clone(), files, image: None });
         }
         for volume in volumes.keys() {
@@ -107,11 +106,20 @@ impl Taken {
 
     pub fn mount(&self) -> Result<(), Trouble> {
         let path = self.path();
-        make_directory(path)?;
+        let found = fstat(&self.files).during(|| format!("look at the volume for {path}"))?;
+        let is_directory = FileType::from_raw_mode(found.st_mode).is_dir();
+        if is_directory {
+            make_directory(path)?;
+        } else if !Path::new(path).exists() {
+            make_file(path)?;
+        }
         attach(&self.files, path)?;
         if self.mount.read_only {
             let flags = MountFlags::BIND | MountFlags::RDONLY;
             return mount_remount(path, flags, c"").during(|| format!("make {path} read-only"));
+        }
+        if !is_directory {
+            return Ok(());
         }
         // Through the descriptor the mount is not in the way. Without the dot it would be a link.
         let image = self.image.as_ref();
@@ -123,6 +131,23 @@ impl Taken {
             Trouble::new(format!("fill the volume at {path} with what the image has there: {text}"))
         })
     }
+}
+
+/// The volume, or a file or directory in it, as a detached mount. No link in `subpath` leads out of the volume.
+fn detach(volume: &Volume, subpath: &str) -> Result<OwnedFd, Trouble> {
+    let (name, path_only) = (&volume.name, OFlags::PATH | OFlags::CLOEXEC);
+    let taking = || format!("take volume {name}");
+    let mut source = open(place(volume), path_only, Mode::empty()).during(taking)?;
+    if !subpath.is_empty() {
+        source = match openat2(&source, subpath, path_only, Mode::empty(), ResolveFlags::BENEATH) {
+            Err(Errno::XDEV) => {
+                return Err(Trouble::new(format!("path {subpath} leads out of volume {name}")));
+            }
+            opened => opened.during(|| format!("cannot access path {subpath} of volume {name}"))?,
+        };
+    }
+    let flags = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC;
+    open_tree(&source, "", flags | OpenTreeFlags::AT_EMPTY_PATH).during(taking)
 }
 
 /// Where a volume's own directory is before it is taken.

@@ -9,7 +9,9 @@ use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
 /// Made for every container, whatever its image; Docker does not count them either.
-pub(super) const SURROUNDINGS: [&str; 9] = [
+pub(super) const SURROUNDINGS: [&str; 11] = [
+    ".dockerenv",
+    "etc/mtab",
     "dev",
     "proc",
     "sys",

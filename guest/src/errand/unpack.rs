@@ -6,11 +6,15 @@
 mod properties;
 
 use crate::trouble::{Trouble, While as _};
+use berth_tar::{TarEntry, TarKind, TarStream};
 pub use properties::Properties;
+use rustix::fs::{CWD, FileType, Mode, makedev, mknodat};
+use std::ffi::OsStr;
 use std::fs::{self, OpenOptions};
 use std::io::{self, BufReader, ErrorKind, Read};
+use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::symlink;
 use std::path::{Component, Path, PathBuf};
-use tar::{Archive, Entry};
 
 /// Most of a file that is written at once.
 const PIECE: usize = 256 << 10;
@@ -22,77 +26,74 @@ pub struct Rules {
 }
 
 pub fn unpack(input: impl Read, into: &Path, rules: &Rules) -> Result<(), Trouble> {
-    let mut archive = Archive::new(BufReader::with_capacity(64 << 10, input));
-    // That is for `Properties`, where the order is right.
-    archive.set_preserve_mtime(false);
+    let mut archive = TarStream::new(BufReader::with_capacity(64 << 10, input));
     let top = into.canonicalize().during(|| format!("find {}", into.display()))?;
-    let entries = archive.entries().during(|| "read the archive")?;
-    let mut directories = Vec::new();
-    for entry in entries {
-        let mut entry = entry.during(|| "read the archive")?;
-        let kind = entry.header().entry_type();
-        if kind.is_pax_global_extensions() {
-            // No file, but words about all of them.
-            continue;
-        }
-        let name = entry.path().during(|| "read a name of the archive")?.into_owned();
-        let outside =
-            || Trouble::new(format!("{} is outside of {}", name.display(), into.display()));
-        let target = below(into, &name).ok_or_else(outside)?;
-        if target == into {
-            continue;
-        }
-        let parent = target.parent().unwrap_or(into);
+    let locate = |name: &[u8]| {
+        let name = Path::new(OsStr::from_bytes(name));
         // A link on the way may lead elsewhere, and what is there must not make way either.
-        if !leads_into(&top, parent) {
-            return Err(outside());
+        let stays =
+            |path: &PathBuf| path == into || leads_into(&top, path.parent().unwrap_or(into));
+        below(into, name).filter(stays).ok_or_else(|| {
+            Trouble::new(format!("{} is outside of {}", name.display(), into.display()))
+        })
+    };
+    let unreadable = |error| Trouble::new(format!("read the archive: {error}"));
+    let mut directories = Vec::new();
+    while let Some(entry) = archive.next_entry().map_err(unreadable)? {
+        let target = locate(&entry.path)?;
+        let linked =
+            if let TarKind::Link(first) = &entry.kind { Some(locate(first)?) } else { None };
+        if target == into || linked.as_ref() == Some(&target) {
+            continue;
         }
-        let node = properties::node(kind);
-        // Whatever it says it is, the crate makes a directory of one with a slash at the end.
-        let is_file = kind.is_file() && !entry.path_bytes().ends_with(b"/");
+        let is_directory = entry.kind == TarKind::Directory;
         if let Ok(there) = fs::symlink_metadata(&target) {
-            if there.is_dir() != kind.is_dir() {
+            if there.is_dir() != is_directory {
                 make_way(&target, there.is_dir(), rules)?;
-            } else if kind.is_hard_link() || node.is_some() || is_file {
-                // Anything else is written over; these are only ever made.
+            } else if !is_directory {
                 fs::remove_file(&target).during(|| format!("replace {}", target.display()))?;
             }
         }
         let writing = || format!("write {}", target.display());
-        if let Some(node) = node {
-            fs::create_dir_all(parent).during(writing)?;
-            properties::make_node(&target, node, entry.header()).during(writing)?;
-        } else if is_file {
-            fs::create_dir_all(parent).during(writing)?;
-            write_file(&target, &mut entry).during(writing)?;
-        } else if !entry.unpack_in(into).during(writing)? {
-            return Err(outside());
-        }
-        if kind.is_hard_link() {
-            // It has what the file has under its first name.
+        fs::create_dir_all(target.parent().unwrap_or(into)).during(writing)?;
+        if let Some(linked) = linked {
+            // It has the properties of the file's first name.
+            fs::hard_link(linked, &target).during(writing)?;
             continue;
         }
-        let properties = Properties::of(&mut entry, rules).during(writing)?;
+        create(&target, &entry, &mut archive).during(writing)?;
+        let properties = Properties::of(entry, rules);
         properties.set(&target).during(writing)?;
-        if kind.is_dir() {
+        if is_directory {
             directories.push((target, properties));
         }
     }
     set_times(&directories, &top)?;
     // What is left behind the end would break the pipe for whoever still writes.
-    io::copy(&mut archive.into_inner(), &mut io::sink())
-        .map(drop)
-        .during(|| "read the rest of the archive")
+    archive.drain().map(drop).map_err(unreadable)
 }
 
-/// The crate would take 8 KiB at a time, and each time costs the file system more than their bytes.
-fn write_file(target: &Path, entry: &mut Entry<'_, impl Read>) -> io::Result<()> {
-    let mut file = OpenOptions::new().write(true).create_new(true).open(target)?;
-    let size = entry.size();
-    let piece = usize::try_from(size).unwrap_or(PIECE).min(PIECE);
-    // `copy` writes whole buffers of such a reader.
-    let written = io::copy(&mut BufReader::with_capacity(piece, entry), &mut file)?;
-    if written < size { Err(ErrorKind::UnexpectedEof.into()) } else { Ok(()) }
+/// Whether a device can be used is not for its node to say: see [`crate::device_rules`].
+fn create(target: &Path, entry: &TarEntry, data: impl Read) -> io::Result<()> {
+    let node = |kind, major, minor| {
+        mknodat(CWD, target, kind, Mode::RUSR | Mode::WUSR, makedev(major, minor))
+            .map_err(io::Error::from)
+    };
+    match &entry.kind {
+        TarKind::File => {
+            let mut file = OpenOptions::new().write(true).create_new(true).open(target)?;
+            // `copy` writes whole buffers of such a reader, and each write costs more than its bytes.
+            let piece = usize::try_from(entry.size).unwrap_or(PIECE).min(PIECE);
+            io::copy(&mut BufReader::with_capacity(piece, data), &mut file).map(drop)
+        }
+        TarKind::Directory => fs::create_dir_all(target),
+        TarKind::Symlink(text) => symlink(OsStr::from_bytes(text), target),
+        TarKind::Character { major, minor } => node(FileType::CharacterDevice, *major, *minor),
+        TarKind::Block { major, minor } => node(FileType::BlockDevice, *major, *minor),
+        TarKind::Fifo => node(FileType::Fifo, 0, 0),
+        // The caller makes these.
+        TarKind::Link(_) => Err(ErrorKind::InvalidInput.into()),
+    }
 }
 
 /// Of directories: whatever was made in them has changed it.
@@ -129,13 +130,14 @@ fn leads_into(top: &Path, path: &Path) -> bool {
     there.and_then(|part| part.canonicalize().ok()).is_some_and(|part| part.starts_with(top))
 }
 
-/// `None` for a name that climbs.
+/// `None` for a name that climbs out.
 fn below(into: &Path, name: &Path) -> Option<PathBuf> {
     let mut target = into.to_path_buf();
     for part in name.components() {
         match part {
             Component::Normal(part) => target.push(part),
             Component::RootDir | Component::CurDir => {}
+            Component::ParentDir if target != into => drop(target.pop()),
             Component::ParentDir | Component::Prefix(_) => return None,
         }
     }
@@ -330,5 +332,23 @@ mod tests {
         assert_eq!(check(b"link", tar::EntryType::Directory, ""), Ok(false));
         assert!(check(b"../up", tar::EntryType::Regular, "").unwrap_err().contains("outside of"));
         assert!(check(b"link", tar::EntryType::Symlink, "..").is_err());
+    }
+
+    #[test]
+    fn headers_and_names_that_docker_accepts_are_read() {
+        let top = directory("unpack-variants");
+        let rules = Rules { keep_kinds: true, owner: Some(fs::metadata(&top).map(own).unwrap()) };
+        // Without padding and end marks; then a link to itself, which leaves the file alone.
+        let mut header = tar::Header::new_old();
+        header.as_old_mut().name[..9].copy_from_slice(b"a/../file");
+        header.set_size(4);
+        header.set_mode(0o644);
+        header.set_cksum();
+        let own_name = entries(&[("file", tar::EntryType::Link, "file", 0)]).into_inner().unwrap();
+        let archives = [[header.as_bytes(), &b"text"[..]].concat(), own_name];
+        let done = archives.map(|bytes| unpack(bytes.as_slice(), &top.join("in"), &rules).is_ok());
+        let text = fs::read_to_string(top.join("in/file"));
+        fs::remove_dir_all(&top).unwrap();
+        assert_eq!((done, text.unwrap().as_str()), ([true; 2], "text"));
     }
 }

@@ -43,7 +43,7 @@ pub enum Finding {
     Partitioned,
     /// It lives, and reaches nobody.
     Isolated,
-    /// Its leases have ended.
+    /// Its leases have ended, or it came back without its VMs.
     Dead,
     /// It has been silent for long, and nobody can read a lease of it.
     Unheard,

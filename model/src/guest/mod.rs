@@ -49,7 +49,7 @@ use serde::{Deserialize, Serialize};
 
 /// Versions of this protocol that this build speaks.
 pub const PROTOCOL_MIN: u16 = 3;
-pub const PROTOCOL_MAX: u16 = 5;
+pub const PROTOCOL_MAX: u16 = 6;
 /// The first version whose agents know `Halt`.
 pub const HALTS_SINCE: u16 = 4;
 /// The first version whose agents take a `Clock` gently while their container runs. Those before set the
@@ -59,6 +59,8 @@ pub const CLOCKS_SINCE: u16 = 4;
 pub const VOLUMES_SINCE: u16 = 4;
 /// The first version whose agents know `SetNics`.
 pub const NICS_SINCE: u16 = 5;
+/// The first version with devices, volume subpaths and `ReadModule`.
+pub const DEVICES_SINCE: u16 = 6;
 
 /// Name of the virtio-serial port that carries the channel.
 pub const AGENT_PORT: &str = "berth.agent";
@@ -79,6 +81,8 @@ pub const REHEARSAL: &str = "--rehearsal";
 pub const STDIN_WINDOW: u64 = 256 << 10;
 /// Most bytes of one `StdinData`: with its header it is one frame of the channel.
 pub const STDIN_DATA_MAX: usize = 32_000;
+/// Most bytes of one [`ModuleChunk`].
+pub const MODULE_CHUNK_MAX: usize = 128 << 10;
 /// What the log may grow beyond its credit: the exit record.
 pub const LOG_RESERVE: u64 = 256;
 /// How long an ended container VM waits for `PowerOff`.
@@ -134,6 +138,8 @@ pub enum HostToGuest {
     /// All NICs that the container is to have: once before `Setup`, and whenever they change. Answered with
     /// `NicsSet`.
     SetNics(Box<GuestNics>),
+    /// The answer to `ReadModule`.
+    Module(Box<ModuleChunk>),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -187,6 +193,30 @@ pub enum GuestToHost {
     NicsSet {
         slots: Vec<u8>,
     },
+    /// Answered with `Module`. A busy node may drop it; the guest then asks again.
+    ReadModule(Box<ModuleRequest>),
+}
+
+/// Asks for a part of the file of a kernel module.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ModuleRequest {
+    /// The guest process that waits for the answer.
+    pub pid: u32,
+    /// As `uname -r` prints it.
+    pub kernel: String,
+    /// With underscores, without `.ko`.
+    pub name: String,
+    pub offset: u64,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ModuleChunk {
+    pub request: ModuleRequest,
+    /// Of the whole file; 0 if the node does not have it.
+    pub size: u64,
+    /// From the request's offset.
+    #[serde(with = "bytes")]
+    pub bytes: Vec<u8>,
 }
 
 /// Where the agent stands, for a node that knows nothing.

@@ -27,7 +27,7 @@ pub struct GuestSpec {
     pub extra_hosts: Vec<(String, String)>,
     /// Of the container's cgroup.
     pub limits: Limits,
-    /// Each a [`crate::volume::Mount`]: a path that is created if missing, or a volume.
+    /// Each a [`crate::volume::Mount`]: a path that is created if missing, a volume or a device.
     pub volumes: Vec<String>,
     /// Size of /dev/shm.
     pub shm_size: Bytes,
@@ -117,13 +117,13 @@ pub struct GuestLease {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TmpfsMount {
     pub path: String,
-    /// `None`: half of the memory, as the kernel has it.
+    /// `None`: only the container's memory limit applies.
     pub size: Option<Bytes>,
     /// Permission bits, or [`Self::MODE_AS_THERE`].
     pub mode: u32,
     /// User and group of its root.
     pub owner: (u32, u32),
-    /// Files in it; `None` as the kernel has it.
+    /// Most files in it; `None` as for `size`.
     pub inodes: Option<u64>,
     pub read_only: bool,
     /// Programs in it may be executed, keep the rights of their mode bits, and devices work.

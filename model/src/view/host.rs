@@ -34,6 +34,9 @@ pub struct HostView {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fences: Option<String>,
     pub maintenance: bool,
+    /// Present if its CPU is below its cluster's level, which keeps it in maintenance.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cpu_mismatch: Option<String>,
     pub capacity: ResourcesView,
     /// By what is placed here.
     pub charged: ResourcesView,

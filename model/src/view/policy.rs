@@ -95,7 +95,8 @@ pub struct PolicyRequest {
     pub admission: Option<AdmissionView>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub preemption: Option<bool>,
-    /// As QEMU names it.
+    /// `auto` (the best level that all hosts have), `x86-64-v2`, `x86-64-v3`, `x86-64-v4`, or one of QEMU's CPU
+    /// models. If absent, a new cluster gets `auto` and an existing one keeps its model.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 64), regex(pattern = r"^[A-Za-z0-9][A-Za-z0-9_.-]*$"))]
     pub cpu_model: Option<String>,

@@ -7,6 +7,7 @@ use berth_model::guest::{
     ExitCause, ExitStatus, GuestLease, GuestNetwork, GuestNic, GuestNics, GuestSpec, GuestToHost,
     HostToGuest, Standing, StartFailure, TmpfsMount,
 };
+use berth_model::guest::{ModuleChunk, ModuleRequest};
 use berth_model::health::{CheckResult, HealthCheck};
 use berth_model::stream::OutputStream;
 use berth_model::{Bytes, Confinement, Health, HealthReport, Limits, MilliCpus};
@@ -86,6 +87,10 @@ fn nics() -> GuestNics {
     }
 }
 
+fn module() -> ModuleRequest {
+    ModuleRequest { pid: 1, kernel: "k".to_owned(), name: "m".to_owned(), offset: 2 }
+}
+
 #[test]
 fn what_a_guest_hears() {
     let messages = [
@@ -107,6 +112,7 @@ fn what_a_guest_hears() {
         HostToGuest::GrowVolume { volume: VOLUME, size: Bytes(7) },
         HostToGuest::FreezeVolume { volume: VOLUME, seconds: 9 },
         HostToGuest::SetNics(Box::new(nics())),
+        HostToGuest::Module(Box::new(ModuleChunk { request: module(), size: 3, bytes: vec![4] })),
     ];
     check(
         &messages,
@@ -129,6 +135,7 @@ fn what_a_guest_hears() {
             GrowVolume 0f107070707070707070707070707070707007
             FreezeVolume 10107070707070707070707070707070707009
             SetNics 1101020101010101010a00000218fb7805010a00000101fd00000100000000000000000a0000024001fd00000100000000000000000a000001010a0000010901000a00000301017301016f
+            Module 1201016b016d02030104
         "#]],
     );
 }
@@ -164,6 +171,7 @@ fn what_a_guest_says() {
         GuestToHost::Rehearsed,
         GuestToHost::VolumeFrozen { volume: VOLUME, frozen: true },
         GuestToHost::NicsSet { slots: vec![0, 2] },
+        GuestToHost::ReadModule(Box::new(module())),
     ];
     check(
         &messages,
@@ -181,6 +189,7 @@ fn what_a_guest_says() {
         Rehearsed 0a
         VolumeFrozen 0b107070707070707070707070707070707001
         NicsSet 0c020002
+        ReadModule 0d01016b016d02
     "#]],
     );
 }

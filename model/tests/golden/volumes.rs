@@ -133,6 +133,7 @@ fn what_a_guest_mounts() {
             read_only: false,
             copy: true,
             keep: false,
+            subpath: String::new(),
             found: Some(Box::new(volume(place))),
         };
         Mount::Volume(mount).text()

@@ -96,6 +96,8 @@ pub struct Agent {
     /// Discards that failed, to be tried again.
     undiscarded: BTreeMap<ContainerId, DatastoreId>,
     unsent: Vec<Fact>,
+    /// How many lost runs hold `unsent` back.
+    holds: usize,
     /// The cell is to be told of all that runs here.
     roll_called: bool,
     /// Rises whenever [`Locate`] may answer otherwise.
@@ -133,6 +135,7 @@ impl Agent {
                 visits: BTreeMap::new(),
                 undiscarded: BTreeMap::new(),
                 unsent: Vec::new(),
+                holds: 0,
                 roll_called: false,
                 changes,
             };

@@ -6,11 +6,15 @@ use crate::assignment_diff::migrations::Stage;
 use crate::clock;
 use crate::mailbox::{Mailbox, Posted};
 use crate::session::Report;
-use actix::{Context, Handler, Message, StreamHandler};
+use actix::{AsyncContext as _, Context, Handler, Message, StreamHandler};
 use berth_model::{ContainerId, Epoch, Exit, Fact};
+use std::time::Duration;
 
 /// Docker's code for a container that could not be started.
 const NOT_STARTED: i32 = 128;
+/// Runs that were lost with the host are found one by one. They go into one report, so that the cell can restart
+/// them in the order of priorities and dependencies.
+const COLLECT_LOSSES: Duration = Duration::from_millis(500);
 
 /// Whom facts go to; until then they wait.
 #[derive(Message)]
@@ -49,6 +53,13 @@ impl Agent {
                 self.ended(*container, *epoch, &fact);
             }
         }
+        if matches!(&fact, Fact::VmExited { exit, .. } if exit.is_lost_with_host()) {
+            self.holds += 1;
+            context.run_later(COLLECT_LOSSES, |agent, _| {
+                agent.holds -= 1;
+                agent.send();
+            });
+        }
         self.unsent.push(fact);
         self.settle(context);
     }
@@ -75,7 +86,7 @@ impl Agent {
 
     /// A full mailbox leaves them for the next beat.
     pub(super) fn send(&mut self) {
-        let Some(session) = &self.session else {
+        let Some(session) = self.session.as_ref().filter(|_| self.holds == 0) else {
             return;
         };
         if !self.unsent.is_empty() && session.post(Report(self.unsent.clone())) {

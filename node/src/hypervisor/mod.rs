@@ -39,6 +39,16 @@ pub trait Hypervisor: Send + Sync + 'static {
 
     fn accelerator(&self) -> Accelerator;
 
+    /// The best CPU that it can give a guest; `None` if it executes none.
+    fn cpu(&self) -> Option<GuestCpu> {
+        None
+    }
+
+    /// The directory with `<kernel release>/<module>.ko`, from which guests load modules on demand.
+    fn modules(&self) -> Option<PathBuf> {
+        None
+    }
+
     /// How long what may take, on this host.
     fn deadlines(&self) -> Deadlines;
 
@@ -87,6 +97,13 @@ pub trait Hypervisor: Send + Sync + 'static {
     /// Opens a disk that no machine has, for reading alone unless `writes`; else [`LaunchError::DiskInUse`]. One
     /// that is dropped unclosed is closed soon after.
     async fn open(&self, disk: &VolumeDisk) -> Result<Box<dyn OpenDisk>, LaunchError>;
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct GuestCpu {
+    pub level: berth_model::cpu::CpuLevel,
+    /// Only if guests see the vendor of the host's CPU.
+    pub vendor: Option<String>,
 }
 
 /// A turn to boot, given back when it is dropped.

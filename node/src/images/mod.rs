@@ -31,11 +31,8 @@ mod push;
 mod recipe;
 mod save;
 mod shelf;
-mod sparse;
 mod spool;
 mod squashfs;
-mod tar_out;
-mod tar_stream;
 mod tree;
 mod watcher;
 
@@ -71,7 +68,7 @@ use watcher::{CancelOnDrop, Watcher};
 #[derive(Debug, thiserror::Error)]
 pub enum LoadError {
     #[error("the archive is no image archive")]
-    Archive(#[source] tar_stream::TarError),
+    Archive(#[source] berth_tar::TarError),
     #[error("the archive holds neither manifest.json nor index.json; make it with `docker save`")]
     NoManifest,
     #[error("the archive holds no image for linux/amd64")]
@@ -85,7 +82,7 @@ pub enum LoadError {
     #[error("the archive is broken: image {image} has {described} layers, but {found} are there")]
     LayerCount { image: String, described: usize, found: usize },
     #[error("layer `{layer}` is broken")]
-    Layer { layer: String, source: tar_stream::TarError },
+    Layer { layer: String, source: berth_tar::TarError },
     #[error("layer `{layer}` is refused")]
     Tree { layer: String, source: tree::TreeError },
     #[error("`{0}` is no valid image reference")]

@@ -4,11 +4,11 @@
 //! Promises: loading it gives the same ids; a layer that several images have is in it once.
 
 use super::layers::StoredLayer;
-use super::tar_out::TarWriter;
-use super::tar_stream::{TarEntry, TarKind};
 use super::{LoadError, base_disk, config};
 use crate::datastore::Datastore;
 use berth_model::{BlobDigest, ImageId, LayerId};
+use berth_tar::TarWriter;
+use berth_tar::{TarEntry, TarKind};
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 use std::collections::BTreeMap;

@@ -1,11 +1,11 @@
 //! Hand-made archives, and what becomes of them on a datastore.
 
-use super::tar_out::{TarWriter, entry};
-use super::tar_stream::{TarEntry, TarKind};
 use super::*;
 use crate::datastore::{Datastore, DatastoreOptions};
 use crate::options::Limits;
 use berth_model::ImageId;
+use berth_tar::{TarEntry, TarKind};
+use berth_tar::{TarWriter, entry};
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use sha2::{Digest as _, Sha256};

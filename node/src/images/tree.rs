@@ -7,7 +7,7 @@
 //! followed inside the image, never out of it; names are below the image's root, and one that climbs out
 //! of it with `..` is refused; what a tree takes in memory is bounded. Does no IO.
 
-use crate::images::tar_stream::{TarEntry, TarKind};
+use berth_tar::{TarEntry, TarKind};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Names that one image may have.

@@ -1,12 +1,12 @@
 //! Loads that cannot be done: the client hears why, and nothing stays.
 
-use super::tar_stream::TarEntry;
 use super::tests::{
     Members, archive_of, config_of, docker, docker_members, file, gzip, link, oci, sha, store,
     store_with, tar_of,
 };
 use super::*;
 use crate::options::Limits;
+use berth_tar::TarEntry;
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::time::Duration;

@@ -12,7 +12,6 @@ use crate::options::{CloneOptions, GuestEgress, HypervisorKind, NetworkDriver, S
 use crate::session::Contact;
 use berth_metrics::clones::CloneMetrics;
 use berth_metrics::node::NodeMetrics;
-use berth_model::cluster::ClusterPolicy;
 use berth_model::endpoint::EndpointDefaults;
 use berth_model::{Bytes, Demand};
 use std::sync::Arc;
@@ -92,7 +91,7 @@ fn clones(settings: &Settings, metrics: CloneMetrics) -> ClonesOptions {
         usual: Some(Kind {
             vcpus: 1,
             memory: usual.memory_class(),
-            cpu_model: ClusterPolicy::default().cpu_model,
+            cpu_model: berth_model::cpu::AUTO.to_owned(),
             network: Uplink::Switch,
         }),
         metrics,

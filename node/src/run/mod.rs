@@ -130,6 +130,7 @@ pub async fn run(options: Options, shutdown: impl Future<Output = ()>) -> Result
 
     let machine = Machine {
         accelerator: hypervisor.accelerator(),
+        cpu: hypervisor.cpu(),
         hypervisor: hypervisor.description(),
         compatibility: hypervisor.compatibility(),
         stream_address,

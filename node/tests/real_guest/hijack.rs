@@ -24,14 +24,20 @@ impl Hijacked {
         // SAFETY: without registers yet; every field of them is a number.
         let registers = unsafe { std::mem::zeroed() };
         let mut hijacked = Hijacked { pid, memory, registers };
-        hijacked.trace(libc::PTRACE_ATTACH, 0);
-        assert!(hijacked.stopped());
-        hijacked.registers = hijacked.registers();
-        // It waits for something to happen, so it stands just behind a call.
-        let mut code = [0; 2];
-        hijacked.memory.read_exact_at(&mut code, hijacked.registers.rip - 2).unwrap();
-        assert_eq!(code, [0x0f, 0x05]);
-        hijacked
+        // It mostly waits for something to happen, and then stands just behind a system call.
+        for _ in 0..10_000 {
+            hijacked.trace(libc::PTRACE_ATTACH, 0);
+            assert!(hijacked.stopped());
+            hijacked.registers = hijacked.registers();
+            let mut code = [0; 2];
+            hijacked.memory.read_exact_at(&mut code, hijacked.registers.rip - 2).unwrap();
+            if code == [0x0f, 0x05] {
+                return hijacked;
+            }
+            hijacked.trace(libc::PTRACE_DETACH, 0);
+            std::thread::yield_now();
+        }
+        panic!("the hypervisor was never found in a system call");
     }
 
     fn trace(&self, request: libc::c_uint, data: u64) {

@@ -16,7 +16,7 @@ async fn given_back(is_free: impl Fn() -> bool) {
 
 #[actix_rt::test]
 async fn memory_that_a_guest_frees_returns_to_its_host() {
-    check_that_it_returns(&mut Host::new().await, Bytes::mib(256), 100).await;
+    check_that_it_returns(&mut Host::new().await, Bytes::mib(256), 125).await;
 }
 
 #[actix_rt::test]
@@ -44,8 +44,8 @@ async fn check_that_it_returns(host: &mut Host, limit: Bytes, mib: u64) {
     let full = handle.usage().unwrap().resident;
     handle.write_stdin("on\n".into()).await.unwrap();
     hear(&mut reader, OutputStream::Stdout, "empty\n").await;
-    // Only whole blocks are named to the host.
-    let most = Bytes::mib(mib - 20);
+    // Only whole free blocks are reported to the host: about 20 MiB stay where blocks are 2 MiB.
+    let most = Bytes::mib(mib - (mib / 5).max(20));
     given_back(|| full.saturating_sub(handle.usage().unwrap().resident) >= most).await;
     handle.write_stdin("end\n".into()).await.unwrap();
     assert_eq!(host.ended(&handle).await.code, 0);

@@ -76,6 +76,9 @@ impl Fleet {
             return Ok(Change::Nothing);
         }
         self.check_policy_of(id, &cluster.policy)?;
+        if models_differ {
+            self.adopt_cpu_model(&mut cluster)?;
+        }
         cluster.meta.modified = at.index;
         self.put_cluster(cluster);
         let hosts: Vec<HostId> = self.levels.hosts_of(id).collect();

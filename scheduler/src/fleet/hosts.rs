@@ -4,7 +4,7 @@
 //! Promises: capacity that is lowered is recorded as it is; what is charged above it stays and
 //! nothing new is placed there. Does not: touch what runs on a silent host; `availability` does.
 
-use super::admit::kept_hosts;
+use super::admit::{invalid, kept_hosts};
 use super::names::{check_name, taken};
 use super::{At, Fleet};
 use berth_model::availability::Milestone;
@@ -27,6 +27,7 @@ impl Fleet {
         };
         self.check_datastores(&facts.datastores)?;
         self.check_switch(id, &facts)?;
+        self.check_joining_cpu(id, cluster, &facts)?;
 
         let before = self.hosts.get(&id).cloned();
         let connected = match before.as_ref().map(|host| &host.state) {
@@ -40,6 +41,8 @@ impl Fleet {
         {
             return Ok(Change::Nothing);
         }
+        let old_cpu = before.as_ref().map(|host| (host.cluster, host.facts.cpu_level()));
+        let is_other_cpu = old_cpu != Some((cluster, facts.cpu_level()));
         let old_datastores =
             before.as_ref().map_or_else(BTreeMap::new, |host| host.facts.datastores.clone());
         self.datastores_seen(at, id, &old_datastores, &facts.datastores);
@@ -82,6 +85,12 @@ impl Fleet {
         self.mark_host(id, at.index);
         self.note_opportunity(at.index);
         self.tell_all(at, Subject::Host(id), told);
+        if is_other_cpu {
+            self.host_cpu_changed(at, id);
+        }
+        if let Some((left, _)) = old_cpu.filter(|(left, _)| *left != cluster) {
+            self.raise_cpu_level(at, left);
+        }
         self.end_silence(at, id, Milestone::Returned);
         self.note_cut(at, id);
         self.evict_removals(at, id);
@@ -116,6 +125,9 @@ impl Fleet {
         if before.maintenance == maintenance {
             return Ok(Change::Nothing);
         }
+        if let Some(rule) = self.cpu_mismatch(before).filter(|_| !maintenance) {
+            return Err(invalid("host to put into service", &before.facts.name, &rule));
+        }
         let mut host = Host::clone(before);
         host.maintenance = maintenance;
         host.meta.modified = at.index;
@@ -148,6 +160,9 @@ impl Fleet {
         self.datastores_seen(at, id, &host.facts.datastores, &BTreeMap::new());
         self.names.hosts.remove(&host.facts.name);
         self.take_host(&host);
+        if host.facts.cpu_level().is_some() {
+            self.raise_cpu_level(at, host.cluster);
+        }
         self.forget_drain(id);
         self.end_silence(at, id, Milestone::Removed);
         self.forget_leftovers(at, id);

@@ -19,6 +19,7 @@ mod bootstrap;
 mod changing;
 mod clusters;
 mod containers;
+mod cpu_levels;
 mod datastores;
 mod departed;
 mod diff;

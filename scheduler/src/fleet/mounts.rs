@@ -13,6 +13,7 @@ use super::names::check_name;
 use super::volume_jobs::check_content;
 use super::{At, Fleet, ORPHAN_OF};
 use berth_model::container::NetworkMode;
+use berth_model::device::DEVICES_LABEL;
 use berth_model::migration::Copies;
 use berth_model::rejection::NameKind;
 use berth_model::volume::{KNOWN, Mount, VOLUMES_LABEL};
@@ -78,6 +79,11 @@ impl Fleet {
     ) -> Result<(), Rejection> {
         if self.feature_level < FeatureLevel::VOLUMES {
             return Ok(());
+        }
+        if self.feature_level >= FeatureLevel::DEVICES_AND_SUBPATHS
+            && spec.mounts().any(|mount| mount.is_device_or_subpath())
+        {
+            spec.demand.host_labels.insert(DEVICES_LABEL.to_owned(), KNOWN.to_owned());
         }
         for id in spec.mounted().into_keys() {
             let volume = self.mountable(endpoint, id)?;
@@ -246,7 +252,7 @@ fn with_volumes(
         return Arc::clone(spec);
     }
     let told = spec.mounts().map(|mount| match mount {
-        Mount::Own(path) => path,
+        Mount::Own(_) | Mount::Device(_) => mount.text(),
         Mount::Volume(mount) => {
             let found = find(mount.volume).map(Box::new);
             Mount::Volume(VolumeMount { found, ..mount }).text()

@@ -143,7 +143,13 @@ impl Fleet {
                 self.lose(at, host, id, Proof::Reported, exit);
                 return true;
             }
-            Some(_) => {}
+            Some(_) => {
+                let is_lost =
+                    exit.is_lost_with_host() && self.feature_level >= FeatureLevel::HOST_RESTARTS;
+                if is_lost && self.lose_with_host(at, host, id) {
+                    return true;
+                }
+            }
             None => {
                 if self.note_overlap(at, host, (id, epoch), &exit, finished_at) {
                     return true;

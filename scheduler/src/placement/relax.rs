@@ -9,6 +9,7 @@
 use super::{Ask, Delta, FILTERS, Load, Mirror, Wish};
 use crate::fleet::Fleet;
 use crate::fleet::rules::Matched;
+use berth_model::device::DEVICES_LABEL;
 use berth_model::explanation::{Refusal, Relaxation};
 use berth_model::network::NETWORKS_LABEL;
 use berth_model::rejection::QuotaKind;
@@ -276,7 +277,8 @@ fn given_up(ask: &Ask<'_>) -> Vec<(Demand, Delta, Relaxation)> {
         freer.push((fewer, ask.delta, Relaxation::WithoutNetwork(network.clone())));
     }
     // These follow from what the container has.
-    let is_wish = |name: &&String| *name != VOLUMES_LABEL && *name != NETWORKS_LABEL;
+    let is_wish =
+        |name: &&String| ![VOLUMES_LABEL, NETWORKS_LABEL, DEVICES_LABEL].contains(&name.as_str());
     for name in demand.host_labels.keys().filter(is_wish) {
         let mut fewer = demand.clone();
         fewer.host_labels.remove(name);

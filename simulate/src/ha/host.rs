@@ -136,7 +136,7 @@ impl Host {
         if !on {
             self.keeper = None;
             let all: Vec<RunId> = self.runs.keys().copied().collect();
-            all.into_iter().for_each(|id| self.end(id, UNTOLD, now));
+            all.into_iter().for_each(|id| self.end(id, Exit::lost_with_host(), now));
             self.end_session();
         } else if self.keeper.is_none() {
             self.keeper = Some(Keeper::new(KEEPER, 1, now));
@@ -199,7 +199,7 @@ impl Host {
             }
         }
         for (id, deed) in deeds.iter().filter(|(_, deed)| *deed != Deed::Started) {
-            self.end(*id, i32::from(*deed == Deed::Failed), now);
+            self.end(*id, exit(i32::from(*deed == Deed::Failed)), now);
         }
         deeds
     }
@@ -239,7 +239,7 @@ impl Host {
         let survey = Survey { began: now, runs: self.runs.iter().map(surveyed).collect() };
         for (id, step) in keeper.decide(&survey, now).steps {
             match (step, self.runs.get_mut(&id)) {
-                (Step::Kill, _) => self.end(id, UNTOLD, now),
+                (Step::Kill, _) => self.end(id, exit(UNTOLD), now),
                 (Step::Freeze | Step::Thaw, Some(run)) => run.frozen = step == Step::Freeze,
                 (Step::Freeze | Step::Thaw, None) => {}
             }
@@ -265,13 +265,16 @@ impl Host {
         sightings
     }
 
-    fn end(&mut self, id: RunId, code: i32, now: Millis) {
+    fn end(&mut self, id: RunId, exit: Exit, now: Millis) {
         let Some(run) = self.runs.get_mut(&id).filter(|run| run.stage != Stage::Over) else {
             return;
         };
         run.stage = Stage::Over;
-        let exit = Exit { code, oom_killed: false, error: String::new() };
         let RunId { container, epoch } = id;
         self.outbox.push(Fact::VmExited { container, epoch, exit, finished_at: Timestamp(now) });
     }
+}
+
+fn exit(code: i32) -> Exit {
+    Exit { code, oom_killed: false, error: String::new() }
 }

@@ -168,6 +168,7 @@ mod tests {
                 read_only,
                 copy: true,
                 keep: false,
+                subpath: String::new(),
                 found: Some(Box::new(volume)),
             };
             let spec = setting::spec(false, vec![mount], RestartPolicy::No);

@@ -186,6 +186,7 @@ fn mounts(fleet: &Fleet, dice: &mut Dice) -> Vec<VolumeMount> {
             read_only: dice.permille(300),
             copy: true,
             keep: false,
+            subpath: String::new(),
             found: None,
         })
     };

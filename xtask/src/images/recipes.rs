@@ -53,8 +53,11 @@ pub const RECIPES: &[Recipe] = &[
     },
     Recipe {
         name: "nginx",
-        // With Apache's benchmark, for it has none of its own.
-        content: Content::Debian { packages: &["nginx-light", "apache2-utils"], adjust: nginx },
+        // With Apache's benchmark, for it has none of its own, and iptables to test netfilter.
+        content: Content::Debian {
+            packages: &["nginx-light", "apache2-utils", "iptables"],
+            adjust: nginx,
+        },
         command: &["nginx", "-g", "daemon off;"],
         ports: &["80/tcp"],
         stop_signal: Some("SIGQUIT"),

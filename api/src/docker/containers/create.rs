@@ -21,8 +21,10 @@ use rand::Rng as _;
 use serde_json::{Value, json};
 use std::time::Duration;
 
-/// Longest body: with what is read out of it, it must fit into one command of the log.
-const BODY_MAX: usize = 384 << 10;
+/// Longest body: what is read out of it must fit into one command of the log.
+const BODY_MAX: usize = 768 << 10;
+/// A longer one is kept without its environment and arguments, which the spec has too.
+const KEPT_BODY_MAX: usize = 384 << 10;
 /// How long the planner may take to choose a datastore.
 const PLACE_DEADLINE: Duration = Duration::from_secs(30);
 /// Made-up names that are tried before giving up.
@@ -33,7 +35,7 @@ pub async fn create(mut call: Call) -> Result<Answer, DockerError> {
         "" => None,
         text => Some(name::checked(text)?.to_owned()),
     };
-    let body = call.body(BODY_MAX).await?;
+    let body = call.body_with_environment(BODY_MAX).await?;
     let body = std::str::from_utf8(&body)
         .map_err(|_| DockerError::bad("the request's body is not UTF-8"))?;
     let document: Value = serde_json::from_str(body)
@@ -41,6 +43,7 @@ pub async fn create(mut call: Call) -> Result<Answer, DockerError> {
     if !document.is_object() {
         return Err(DockerError::bad("config cannot be empty in order to create a container"));
     }
+    let body = body_to_keep(body, &document)?;
     let request = CreateRequest::read(fields::check_container_create(document)?)?;
     let mut wanted = request.wanted()?;
     let reference = request.image.as_deref().unwrap_or_default();
@@ -63,7 +66,7 @@ pub async fn create(mut call: Call) -> Result<Answer, DockerError> {
     wanted.volumes = mounting.texts();
     let id = ContainerId::random(&mut rand::rng());
     let within = spec::Within::default();
-    let mut merged = spec::merge(id, wanted, image, reference, &defaults, within, body.to_owned())?;
+    let mut merged = spec::merge(id, wanted, image, reference, &defaults, within, body)?;
     merged.warnings.extend(attaching::warning(&view, &merged.spec.network));
     let new = NewContainer {
         id,
@@ -80,6 +83,26 @@ pub async fn create(mut call: Call) -> Result<Answer, DockerError> {
         StatusCode::CREATED,
         &json!({"Id": id.to_string(), "Warnings": merged.warnings}),
     ))
+}
+
+/// The request as the spec keeps it for inspect.
+fn body_to_keep(body: &str, document: &Value) -> Result<String, DockerError> {
+    if body.len() <= KEPT_BODY_MAX {
+        return Ok(body.to_owned());
+    }
+    let mut members = document.as_object().cloned().unwrap_or_default();
+    members.retain(|name, _| !["env", "cmd", "entrypoint"].contains(&&*name.to_ascii_lowercase()));
+    let rest = Value::Object(members).to_string();
+    // The rest counts twice: as text, and as what is read out of it.
+    if body.len() + rest.len() > BODY_MAX {
+        let limit = BODY_MAX >> 10;
+        let text = format!(
+            "the container's configuration is over the limit of {limit} KiB, in which all but \
+             environment and arguments counts twice"
+        );
+        return Err(DockerError::new(StatusCode::PAYLOAD_TOO_LARGE, text));
+    }
+    Ok(rest)
 }
 
 /// Its volumes first and the network that it needs, then the container itself.

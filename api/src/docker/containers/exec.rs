@@ -183,7 +183,7 @@ pub async fn resize(call: &Call) -> Result<Answer, DockerError> {
 }
 
 async fn read_body(call: &mut Call) -> Result<Value, DockerError> {
-    let body = call.body(BODY_MAX).await?;
+    let body = call.body_with_environment(BODY_MAX).await?;
     if body.is_empty() {
         return Ok(json!({}));
     }

@@ -77,9 +77,10 @@ fn comes_from(view: &View, wanted: &str, vm: &ContainerVm) -> bool {
 /// Whether it has a volume of that name, or anything at that path.
 fn mounts(view: &View, wanted: &str, vm: &ContainerVm) -> bool {
     let named = view.fleet.volume_named(view.endpoint, wanted).map(|volume| volume.id);
-    vm.spec.mounts().any(|mount| {
-        mount.path() == wanted
-            || matches!(&mount, Mount::Volume(mount) if Some(mount.volume) == named)
+    vm.spec.mounts().any(|mount| match mount {
+        Mount::Own(path) => path == wanted,
+        Mount::Volume(mount) => mount.path == wanted || Some(mount.volume) == named,
+        Mount::Device(_) => false,
     })
 }
 

@@ -84,17 +84,11 @@ pub const CONTAINER_CREATE: &[Field] = &[
     Field("HostConfig.CpuRealtimeRuntime", Never(REALTIME, &[])),
     Field("HostConfig.CpusetCpus", Honoured),
     Field("HostConfig.CpusetMems", Weighed(weigh_memory_nodes)),
-    Field(
-        "HostConfig.Devices",
-        Never("devices of the host cannot be handed to a container VM; leave --device out", &[]),
-    ),
+    Field("HostConfig.Devices", Honoured),
     Field("HostConfig.Devices[].PathOnHost", Within),
     Field("HostConfig.Devices[].PathInContainer", Within),
     Field("HostConfig.Devices[].CgroupPermissions", Within),
-    Field(
-        "HostConfig.DeviceCgroupRules",
-        NotYet("all containers have the same devices; leave --device-cgroup-rule out", &[]),
-    ),
+    Field("HostConfig.DeviceCgroupRules", Honoured),
     Field(
         "HostConfig.DeviceRequests",
         NotYet("GPUs and other requested devices are not there; leave --gpus out", &[]),

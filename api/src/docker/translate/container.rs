@@ -251,7 +251,7 @@ fn declared(vm: &ContainerVm, request: &CreateRequest, around: &Surroundings<'_>
     let by_image = around.image.iter().flat_map(|image| &image.config.volumes);
     let own = vm.spec.mounts().filter_map(|mount| match mount {
         Mount::Own(path) => Some(path),
-        Mount::Volume(_) => None,
+        Mount::Volume(_) | Mount::Device(_) => None,
     });
     let mut paths: BTreeSet<String> = by_client.chain(by_image).cloned().collect();
     let clean: BTreeSet<String> = paths.iter().map(|path| mounts::clean(path)).collect();
@@ -500,6 +500,7 @@ pub mod tests {
             read_only: true,
             copy: true,
             keep: false,
+            subpath: String::new(),
             found: None,
         };
         let texts = [Mount::Volume(mount).text(), "/own".to_owned()];

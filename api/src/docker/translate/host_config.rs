@@ -9,7 +9,7 @@ use berth_model::{ContainerVm, MilliCpus};
 use serde_json::{Value, json};
 
 /// Shown as the client wrote them; nothing changes them after create.
-const ECHOED: [&str; 30] = [
+const ECHOED: [&str; 32] = [
     "Annotations",
     "Binds",
     "CapAdd",
@@ -19,6 +19,8 @@ const ECHOED: [&str; 30] = [
     "CpuCount",
     "CpuPercent",
     "CpusetMems",
+    "DeviceCgroupRules",
+    "Devices",
     "DnsOptions",
     "ExtraHosts",
     "GroupAdd",

@@ -18,6 +18,7 @@ pub mod change;
 pub mod confinement;
 pub mod container;
 pub mod detach;
+pub mod devices;
 pub mod event;
 pub mod exec;
 pub mod expansion;

@@ -61,12 +61,14 @@ pub struct Wish {
     pub read_only: bool,
     /// What the image has there fills it if it is empty.
     pub copy: bool,
+    /// See `VolumeMount::subpath`.
+    pub subpath: String,
 }
 
 impl Default for Wish {
     /// One of the container's own.
     fn default() -> Self {
-        Self { volume: VolumeWish::default(), read_only: false, copy: true }
+        Self { volume: VolumeWish::default(), read_only: false, copy: true, subpath: String::new() }
     }
 }
 
@@ -104,7 +106,7 @@ fn of_bind(bind: &str, driver: Option<&str>) -> Result<(String, Wish), Invalid> 
     let (name, driver) = (name.map(str::to_owned), driver.map(str::to_owned));
     let request = VolumeRequest { name, driver, ..VolumeRequest::default() };
     let (read_only, copy) = read_modes(modes)?;
-    Ok((target(path)?, Wish { volume: request.wish()?, read_only, copy }))
+    Ok((target(path)?, Wish { volume: request.wish()?, read_only, copy, ..Wish::default() }))
 }
 
 fn of_mount(mount: &Mount) -> Result<(String, Wish), Invalid> {
@@ -121,16 +123,28 @@ fn of_mount(mount: &Mount) -> Result<(String, Wish), Invalid> {
         return Err(mount.wrong("must not set ReadOnly mode when using anonymous volumes"));
     }
     let options = mount.volume_options.clone().unwrap_or_default();
-    if options.subpath.is_some_and(|path| !path.is_empty()) {
-        return Err(Invalid::NotYet(
-            "a part of a volume cannot be mounted yet; leave volume-subpath out".to_owned(),
-        ));
+    let asked = options.subpath.unwrap_or_default();
+    if !asked.is_empty() && name.is_none() {
+        return Err(mount.wrong("must not set Subpath when using anonymous volumes"));
     }
+    let subpath = within_volume(&asked)
+        .ok_or_else(|| mount.wrong("subpath must be a relative path within the volume"))?;
     let DriverConfig { name: driver, options: driver_opts } =
         options.driver_config.unwrap_or_default();
     let volume = VolumeRequest { name, driver, driver_opts, labels: options.labels }.wish()?;
     let copy = !options.no_copy.unwrap_or(false);
-    Ok((target(&mount.target)?, Wish { volume, read_only, copy }))
+    Ok((target(&mount.target)?, Wish { volume, read_only, copy, subpath }))
+}
+
+/// The clean form of a relative path that never leaves its root.
+fn within_volume(path: &str) -> Option<String> {
+    let depth = path.split('/').try_fold(0_usize, |depth, part| match part {
+        "" | "." => Some(depth),
+        ".." => depth.checked_sub(1),
+        _ => Some(depth + 1),
+    });
+    let is_local = depth.is_some() && !path.starts_with('/') && !path.contains('\0');
+    is_local.then(|| clean(path).split_off(1))
 }
 
 /// `container`, `container:ro`.
@@ -293,7 +307,7 @@ mod tests {
             (mount(json!({"Type": "volume", "Target": "/p", "TmpfsOptions": {}})), "TmpfsOptions"),
             (
                 mount(json!({"Type": "volume", "Target": "/p", "VolumeOptions": {"Subpath": "a"}})),
-                "leave volume-subpath out",
+                "must not set Subpath",
             ),
         ] {
             assert!(text.contains(said), "{text}");
@@ -306,6 +320,22 @@ mod tests {
             [("data", "/data"), ("//a/./b/../c/", "/a/c"), ("/../..", "/"), ("", "/")]
         {
             assert_eq!(clean(path), text);
+        }
+    }
+
+    #[test]
+    fn a_subpath_stays_within_its_volume() {
+        let subpath = |path: &str| {
+            let options = json!({"Subpath": path});
+            let mount = json!({"Type": "volume", "Source": "data", "Target": "/p", "VolumeOptions": options});
+            check(json!({"Mounts": [mount]})).map(|wishes| wishes.volumes["/p"].subpath.clone())
+        };
+        for (path, clean) in [("a", "a"), ("./a//b/", "a/b"), ("a/../b", "b"), (".", ""), ("", "")]
+        {
+            assert_eq!(subpath(path).unwrap(), clean);
+        }
+        for path in ["/a", "..", "a/../../b", "a\0"] {
+            assert!(subpath(path).unwrap_err().ends_with("within the volume"), "{path}");
         }
     }
 }

@@ -3,6 +3,7 @@
 //! Read from what `fields` let through, so that nothing in here can be asked for and be ignored.
 
 use super::confinement::{self, UlimitWish};
+use super::devices::DeviceMapping;
 use super::health::HealthWish;
 use super::log::LogWish;
 use super::mounts::Mount;
@@ -61,6 +62,8 @@ pub struct HostConfig {
     pub nano_cpus: Option<i64>,
     pub binds: Option<Vec<String>>,
     pub mounts: Option<Vec<Mount>>,
+    pub devices: Option<Vec<DeviceMapping>>,
+    pub device_cgroup_rules: Option<Vec<String>>,
     pub volume_driver: Option<String>,
     pub volumes_from: Option<Vec<String>>,
     #[serde(rename = "ContainerIDFile")]

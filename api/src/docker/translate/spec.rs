@@ -306,7 +306,7 @@ fn volumes(wanted: &Wanted, image: &ImageConfig) -> Vec<String> {
 fn warnings(volumes: &[String]) -> Vec<String> {
     let own = volumes.iter().filter_map(|text| match Mount::read(text) {
         Mount::Own(path) => Some(path),
-        Mount::Volume(_) => None,
+        Mount::Volume(_) | Mount::Device(_) => None,
     });
     own.map(|path| {
         format!(

@@ -16,6 +16,7 @@ use crate::docker::error::DockerError;
 use crate::docker::translate::mounts::{self, Wish};
 use crate::docker::translate::request::CreateRequest;
 use crate::docker::translate::volume::{VolumeWish, check_driver};
+use crate::docker::translate::{Invalid, devices};
 use berth_model::container::NetworkMode;
 use berth_model::volume::{DEFAULT_STORE, Mount, StorePlace};
 use berth_model::{
@@ -29,6 +30,7 @@ use std::collections::{BTreeMap, BTreeSet};
 pub struct Mounting {
     /// By path.
     mounts: BTreeMap<String, Mount>,
+    devices: Vec<Mount>,
     /// Mounted, and still to be made.
     new: Vec<New>,
     /// Mounted, there, and still to be made larger.
@@ -68,11 +70,20 @@ impl Mounting {
                 planned.mounts.insert(path.clone(), Mount::Own(path));
             }
         }
+        let devices = request.host_config.as_ref().map(devices::read).transpose()?;
+        planned.devices = devices.into_iter().flatten().map(Mount::Device).collect();
+        if view.fleet.feature_level() < FeatureLevel::DEVICES_AND_SUBPATHS
+            && planned.all().any(Mount::is_device_or_subpath)
+        {
+            let text = "devices and volume-subpath need all schedulers to run this release; \
+                        finish the upgrade";
+            return Err(Invalid::NotYet(text.to_owned()).into());
+        }
         Ok(planned)
     }
 
     fn mount(&mut self, view: &View, path: String, wish: Wish) -> Result<(), DockerError> {
-        let Wish { volume, read_only, copy } = wish;
+        let Wish { volume, read_only, copy, subpath } = wish;
         let found = create::find(view, &volume)?;
         if let Some(found) = found.filter(|found| volume.resizes(found).is_some()) {
             self.growing.push((found.clone(), volume.clone()));
@@ -97,8 +108,15 @@ impl Mounting {
                 id
             }
         };
-        let mount =
-            VolumeMount { volume: id, path: path.clone(), read_only, copy, keep, found: None };
+        let mount = VolumeMount {
+            volume: id,
+            path: path.clone(),
+            read_only,
+            copy,
+            keep,
+            subpath,
+            found: None,
+        };
         self.mounts.insert(path, Mount::Volume(mount));
         Ok(())
     }
@@ -118,6 +136,7 @@ impl Mounting {
             }
             let mount = match mount {
                 Mount::Volume(mount) => mount,
+                Mount::Device(_) => continue,
                 Mount::Own(path) => {
                     return Err(DockerError::bad(format!(
                         "container {name} keeps {path} in its own disk, which no other can mount; make it \
@@ -136,7 +155,11 @@ impl Mounting {
 
     /// As `ContainerSpec::volumes` has them.
     pub fn texts(&self) -> Vec<String> {
-        self.mounts.values().map(Mount::text).collect()
+        self.all().map(Mount::text).collect()
+    }
+
+    fn all(&self) -> impl Iterator<Item = &Mount> {
+        self.mounts.values().chain(&self.devices)
     }
 
     /// Makes the volumes that are not there yet, where a container of this spec can have them, and grows

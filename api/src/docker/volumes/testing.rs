@@ -140,8 +140,15 @@ impl Cell {
             spec::merge(vm_id(n), wanted, image.unwrap(), "busybox", &defaults, within, "".into());
         let mut spec = merged.unwrap().spec;
         let (volume, path) = (volume_id(1), "/data".to_owned());
-        let mount =
-            VolumeMount { volume, path, read_only: !writes, copy: false, keep: false, found: None };
+        let mount = VolumeMount {
+            volume,
+            path,
+            read_only: !writes,
+            copy: false,
+            keep: false,
+            subpath: String::new(),
+            found: None,
+        };
         spec.volumes = vec![Mount::Volume(mount).text()];
         self.apply(CommandBody::CreateContainer(Box::new(NewContainer {
             id: vm_id(n),

@@ -39,6 +39,7 @@ pub fn host(fleet: &Fleet, host: &Host) -> HostView {
         incident: incident.map(|incident| incident.number),
         fences: facts.labels.get(FENCES_LABEL).cloned(),
         maintenance: host.maintenance,
+        cpu_mismatch: fleet.cpu_mismatch(host),
         capacity: resources(facts.capacity),
         charged: resources(load.charged),
         reserved_memory_bytes: load.reserved.0,

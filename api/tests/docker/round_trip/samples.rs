@@ -43,8 +43,11 @@ pub fn containers() -> Groups {
         "LogConfig": [{"Type": "json-file", "Config": {"max-size": "2m"}}, {"Type": "none", "Config": {}}],
         "Mounts": [
             [{"Type": "volume", "Source": "state", "Target": "/state", "VolumeOptions": {"NoCopy": true}}],
+            [{"Type": "volume", "Source": "state", "Target": "/state", "VolumeOptions": {"Subpath": "a/b"}}],
             [{"Type": "tmpfs", "Target": "/scratch", "TmpfsOptions": {"SizeBytes": 1 << 20}}],
         ],
+        "Devices": [[{"PathOnHost": "/dev/fuse", "PathInContainer": "/dev/fuse", "CgroupPermissions": "rwm"}]],
+        "DeviceCgroupRules": [["b 7:* rmw"]],
         "ConsoleSize": [[24, 80]], "Annotations": [{"a": "b"}],
         "CapAdd": [["NET_ADMIN", "CAP_SYS_TIME"]], "CapDrop": [["ALL"]],
         "Dns": [["192.0.2.53"]], "DnsOptions": [["ndots:2"]], "DnsSearch": [["example.test"]],

@@ -111,6 +111,9 @@ pub const HOSTS: Columns<HostView> = Columns {
         if host.maintenance {
             state.push_str(", maintenance");
         }
+        if let Some(mismatch) = &host.cpu_mismatch {
+            state = format!("{state}: {mismatch}");
+        }
         let domain: Vec<&str> = host.domain.iter().map(|level| level.name.as_str()).collect();
         vec![
             host.name.clone(),

@@ -1,5 +1,4 @@
-//! What a file is beside its name and bytes: whose it is, its attributes, its mode and its time. And files
-//! that have no bytes.
+//! What a file is beside its name and bytes: whose it is, its attributes, its mode and its time.
 //!
 //! Promises: of a link its own are set, never those of what it leads to. A file system that does not keep an
 //! attribute goes without it, as with Docker, and an NFS server that does not let root give files away keeps
@@ -7,15 +6,15 @@
 
 use super::Rules;
 use crate::errand::pack;
+use berth_tar::{TarEntry, TarKind};
 use rustix::fd::AsRawFd as _;
-use rustix::fs::{AtFlags, CWD, FileType, Mode, OFlags, Timestamps, XattrFlags};
+use rustix::fs::{AtFlags, CWD, Mode, OFlags, Timestamps, XattrFlags};
 use rustix::io::Errno;
 use rustix::time::Timespec;
 use std::fs::Metadata;
-use std::io::{Error, ErrorKind, Read, Result};
+use std::io::{Error, ErrorKind, Result};
 use std::os::unix::fs::{MetadataExt as _, lchown};
 use std::path::Path;
-use tar::{Entry, EntryType, Header};
 
 /// Before the name of an attribute, in what an archive says of a file before it comes.
 const ATTRIBUTE: &[u8] = b"SCHILY.xattr.";
@@ -30,28 +29,15 @@ pub struct Properties {
 }
 
 impl Properties {
-    pub fn of<R: Read>(entry: &mut Entry<'_, R>, rules: &Rules) -> Result<Properties> {
-        // A value with a line break in it is none to the crate, which splits what it reads there.
-        let records = entry.pax_extensions()?.into_iter().flatten().filter_map(Result::ok);
-        let attributes = records.filter_map(|record| {
-            let name = record.key_bytes().strip_prefix(ATTRIBUTE)?;
-            Some((name.to_vec(), record.value_bytes().to_vec()))
-        });
-        let attributes = attributes.collect();
-        let header = entry.header();
-        // Programs that write archives leave a field empty for 0.
-        let id = |field: &[u8], number: Result<u64>| {
-            let is_empty = field.iter().all(|byte| matches!(byte, 0 | b' '));
-            if is_empty { Ok(0) } else { u32::try_from(number?).map_err(Error::other) }
-        };
-        let fields = header.as_old();
-        let owner = match rules.owner {
-            Some(owner) => owner,
-            None => (id(&fields.uid, header.uid())?, id(&fields.gid, header.gid())?),
-        };
-        let mode = header.mode().ok().filter(|_| !header.entry_type().is_symlink());
-        let modified = header.mtime().ok().and_then(|seconds| i64::try_from(seconds).ok());
-        Ok(Properties { owner, attributes, mode, modified })
+    pub fn of(entry: TarEntry, rules: &Rules) -> Properties {
+        // The reader cuts ids to 32 bits.
+        let id = |id: u64| u32::try_from(id).unwrap_or(0);
+        Properties {
+            owner: rules.owner.unwrap_or((id(entry.uid), id(entry.gid))),
+            attributes: entry.xattrs,
+            mode: (!matches!(entry.kind, TarKind::Symlink(_))).then_some(entry.mode),
+            modified: i64::try_from(entry.mtime).ok(),
+        }
     }
 
     /// Those of a file that is there.
@@ -99,31 +85,11 @@ impl Properties {
     }
 }
 
-/// What to make of an entry that has no bytes; `None` for any other.
-pub fn node(kind: EntryType) -> Option<FileType> {
-    const NODES: [(EntryType, FileType); 3] = [
-        (EntryType::Fifo, FileType::Fifo),
-        (EntryType::Char, FileType::CharacterDevice),
-        (EntryType::Block, FileType::BlockDevice),
-    ];
-    NODES.iter().find(|(known, _)| *known == kind).map(|(_, node)| *node)
-}
-
-/// Whether a device can be used is not for its node to say: see the filter in `cgroup`.
-pub fn make_node(target: &Path, node: FileType, header: &Header) -> Result<()> {
-    let device = if node == FileType::Fifo {
-        0
-    } else {
-        let (major, minor) = (header.device_major()?, header.device_minor()?);
-        rustix::fs::makedev(major.unwrap_or(0), minor.unwrap_or(0))
-    };
-    let mode = Mode::RUSR | Mode::WUSR;
-    rustix::fs::mknodat(CWD, target, node, mode, device).map_err(Error::from)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use berth_tar::TarStream;
+    use tar::Header;
 
     #[test]
     fn an_owner_that_is_left_empty_is_root() {
@@ -131,11 +97,7 @@ mod tests {
         header.set_path("file").unwrap();
         header.set_size(0);
         header.set_cksum();
-        let mut archive = tar::Archive::new(&header.as_bytes()[..]);
-        let mut entry = archive.entries().unwrap().next().unwrap().unwrap();
-        assert_eq!(
-            Properties::of(&mut entry, &Rules { keep_kinds: false, owner: None }).unwrap().owner,
-            (0, 0)
-        );
+        let entry = TarStream::new(&header.as_bytes()[..]).next_entry().unwrap().unwrap();
+        assert_eq!(Properties::of(entry, &Rules { keep_kinds: false, owner: None }).owner, (0, 0));
     }
 }

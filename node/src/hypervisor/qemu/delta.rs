@@ -149,6 +149,11 @@ async fn format(makers: &Makers, path: &Path, size: Bytes, label: &str) -> Resul
     program::output(&makers.format_tool, "e2fsprogs", words)
         .await
         .map_err(|error| full(error, &raw.path))?;
+    // Programs such as `initdb` refuse a volume that is not empty. `e2fsck` makes the directory when it needs it.
+    let beside = makers.format_tool.with_file_name("debugfs");
+    let debugfs = if beside.is_file() { &beside } else { Path::new("debugfs") };
+    let words = ["-w".as_ref(), "-R".as_ref(), "rmdir lost+found".as_ref(), raw.path.as_os_str()];
+    program::output(debugfs, "e2fsprogs", words).await?;
 
     from_raw(&makers.image_tool, &raw.path, path).await
 }

@@ -23,6 +23,7 @@
 //! | `migration` | its state on the way to another host |
 //! | `mirroring` | disks that go along |
 //! | `kernel_image` | the guest's kernel, unpacked for translated guests |
+//! | `host_cpu` | which CPU level it can give guests |
 //! | `probe` | whether KVM really runs a guest here |
 //!
 //! Promises: what [`Hypervisor`] promises. Every launch checks again that the guest's kernel is there,
@@ -35,6 +36,7 @@ pub mod command_line;
 pub mod confinement;
 mod delta;
 mod direct;
+mod host_cpu;
 mod jail;
 mod kernel_image;
 mod migration;
@@ -58,10 +60,11 @@ pub(crate) use process::found as find_process;
 pub(crate) use volumes::{from_raw, number_of, revert, snapshots};
 
 use super::{
-    Awaiting, BootSlot, Deadlines, Hypervisor, LaunchError, LaunchPlan, OpenDisk, RunningVm,
-    VolumeDisk,
+    Awaiting, BootSlot, Deadlines, GuestCpu, Hypervisor, LaunchError, LaunchPlan, OpenDisk,
+    RunningVm, VolumeDisk,
 };
 use crate::output::syslog::SyslogOptions;
+use berth_model::cpu::{AUTO, CpuLevel};
 use berth_model::host::Accelerator;
 use berth_model::{Bytes, Shares};
 use clones::Clones;
@@ -85,6 +88,7 @@ pub struct Qemu {
     options: QemuOptions,
     version: String,
     machine: Machine,
+    cpu: GuestCpu,
     boots: Arc<Semaphore>,
     jail: Jail,
     clones: Arc<Clones>,
@@ -118,14 +122,18 @@ impl Qemu {
             machine.kernel = unpacked(&options, machine.kernel).await;
         }
         machine.tsc_khz = tsc::measure_khz().await;
-        tracing::info!(%version, ?machine, "hypervisor is ready");
+        let cpu = host_cpu::probe(&options.program, machine.accelerator).await?;
+        tracing::info!(%version, ?machine, ?cpu, "hypervisor is ready");
         let boots = Arc::new(Semaphore::new(boots_at_once(machine.accelerator)));
         let (program, makers) = (options.program.clone(), options.makers());
-        let (jail, clones) = (options.jail(&version), options.clones.clone());
+        let (jail, mut clones) = (options.jail(&version), options.clones.clone());
+        if let Some(usual) = clones.usual.as_mut().filter(|usual| usual.cpu_model == AUTO) {
+            usual.cpu_model = cpu.level.model().to_owned();
+        }
         storage_daemon::sweep(options.run_directory()).await;
         let clones =
             Clones::open(program, machine.clone(), &version, makers, jail.clone(), clones).await?;
-        Ok(Arc::new(Qemu { options, version, machine, boots, jail, clones }))
+        Ok(Arc::new(Qemu { options, version, machine, cpu, boots, jail, clones }))
     }
     /// Waits until nothing more is to be made ahead; for tests and tools.
     pub async fn stocked(&self) {
@@ -133,7 +141,11 @@ impl Qemu {
     }
 
     async fn begin(&self, plan: &LaunchPlan, beginning: Beginning) -> Result<QemuVm, LaunchError> {
-        let machine = &self.machine;
+        let (machine, own) = (&self.machine, self.cpu.level);
+        if let Some(needed) = CpuLevel::named(&plan.cpu_model).filter(|needed| *needed > own) {
+            let last_words = format!("the guest's CPU is {needed}, and this host has only {own}");
+            return Err(LaunchError::NotStarted { last_words });
+        }
         let volumes = plan.volumes.iter().map(VolumeDisk::path);
         distrust([plan.delta.clone()].into_iter().chain(volumes).collect()).await?;
         let direct = direct::of(&plan.volumes).await?;
@@ -204,6 +216,14 @@ impl Hypervisor for Qemu {
 
     fn accelerator(&self) -> Accelerator {
         self.machine.accelerator
+    }
+
+    fn cpu(&self) -> Option<GuestCpu> {
+        Some(self.cpu.clone())
+    }
+
+    fn modules(&self) -> Option<PathBuf> {
+        Some(self.options.assets.join("modules"))
     }
 
     fn deadlines(&self) -> Deadlines {

@@ -19,7 +19,7 @@ pub struct QemuOptions {
     pub storage_daemon: PathBuf,
     /// `mkfs.ext4`.
     pub format_tool: PathBuf,
-    /// Holds `vmlinuz` and `initramfs.img`.
+    /// Holds `vmlinuz`, `initramfs.img` and `modules/`.
     pub assets: PathBuf,
     /// Keeps what the probe found.
     pub state_directory: PathBuf,

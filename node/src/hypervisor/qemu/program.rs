@@ -2,7 +2,7 @@
 
 use crate::hypervisor::LaunchError;
 use std::ffi::OsStr;
-use std::io;
+use std::io::{self, Write as _};
 use std::path::Path;
 use std::process::Stdio;
 
@@ -12,20 +12,34 @@ pub async fn output<W: AsRef<OsStr>>(
     package: &'static str,
     words: impl IntoIterator<Item = W>,
 ) -> Result<Vec<u8>, LaunchError> {
+    output_with(program, package, words, "").await
+}
+
+/// As [`output`], with a short text on its stdin, which stays open until it ends.
+pub async fn output_with<W: AsRef<OsStr>>(
+    program: &Path,
+    package: &'static str,
+    words: impl IntoIterator<Item = W>,
+    input: &str,
+) -> Result<Vec<u8>, LaunchError> {
     let shown = program.display().to_string();
-    let output = tokio::process::Command::new(program)
-        .args(words)
-        .stdin(Stdio::null())
-        .kill_on_drop(true)
-        .output()
-        .await
-        .map_err(|error| {
-            if error.kind() == io::ErrorKind::NotFound {
-                LaunchError::ProgramMissing { program: shown.clone(), package }
-            } else {
-                LaunchError::Io { what: "run", path: program.to_owned(), source: error }
-            }
-        })?;
+    let mut command = tokio::process::Command::new(program);
+    command.args(words).stdin(Stdio::null()).kill_on_drop(true);
+    let run = async {
+        if input.is_empty() {
+            return command.output().await;
+        }
+        let (reader, mut writer) = io::pipe()?;
+        writer.write_all(input.as_bytes())?;
+        command.stdin(reader).output().await
+    };
+    let output = run.await.map_err(|error| {
+        if error.kind() == io::ErrorKind::NotFound {
+            LaunchError::ProgramMissing { program: shown.clone(), package }
+        } else {
+            LaunchError::Io { what: "run", path: program.to_owned(), source: error }
+        }
+    })?;
     if output.status.success() {
         return Ok(output.stdout);
     }

@@ -2,7 +2,7 @@
 //! snapshot.
 //!
 //! ```text
-//! <datastore>/blanks/volume-<bytes>.qcow2           an empty file system, made once a size
+//! <datastore>/blanks/empty-volume-<bytes>.qcow2     an empty file system, made once a size
 //! <datastore>/volumes/<folder>/<id>/volume.qcow2    a copy of that
 //! ```
 //! Promises: a disk appears whole or not at all, and lasts; one that should be there is never made anew; none
@@ -59,7 +59,8 @@ async fn fill(makers: &Makers, disk: &VolumeDisk, path: &Path) -> Result<(), Lau
     let datastore = disk.directory.ancestors().nth(3).unwrap_or(&disk.directory);
     let blanks = datastore.join("blanks");
     fs::create_dir_all(&blanks).map_err(LaunchError::io("make directory", &blanks))?;
-    let blank = blanks.join(format!("{LABEL}-{}.qcow2", size.0));
+    // Earlier releases made `volume-<bytes>.qcow2`, which has a `lost+found`.
+    let blank = blanks.join(format!("empty-{LABEL}-{}.qcow2", size.0));
     if !delta::is_there(&blank)? {
         delta::make_file_system(makers, &blank, size, LABEL).await?;
     }
@@ -205,6 +206,12 @@ mod tests {
             assert_eq!(info["backing-filename"], serde_json::Value::Null);
             let files = fs::read_dir(&disk.directory).unwrap().count();
             assert_eq!(files, 1, "nothing half made is left");
+            let script =
+                r#"qemu-img convert -O raw "$0" "$1" && debugfs -R 'ls -p' "$1" | cut -d/ -f6"#;
+            let raw = root.path().join("raw");
+            let words = ["-c".as_ref(), script.as_ref(), path.as_os_str(), raw.as_os_str()];
+            let names = program::output(Path::new("sh"), "dash", words).await.unwrap();
+            assert_eq!(String::from_utf8_lossy(&names).trim(), ".\n..");
         }
         let blanks = fs::read_dir(root.path().join("blanks")).unwrap().count();
         assert_eq!(blanks, 1, "there is none for a size that few have");
@@ -215,7 +222,7 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let disk = disk(root.path(), 1, Bytes::mib(16));
         let (path, blanks) = (disk.path(), root.path().join("blanks"));
-        let blank = blanks.join("volume-16777216.qcow2");
+        let blank = blanks.join("empty-volume-16777216.qcow2");
         let begun = |target: &Path| {
             let name = target.file_name().unwrap().to_string_lossy();
             target.with_file_name(format!(".{name}.00000000.1.0"))

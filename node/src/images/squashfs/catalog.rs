@@ -6,8 +6,8 @@
 use super::NO_INDEX;
 use super::data::Extent;
 use super::table::{Place, Table};
-use crate::images::tar_stream::{TarEntry, TarKind};
 use crate::images::tree::{Inode, Source, Tree};
+use berth_tar::{TarEntry, TarKind};
 use std::collections::BTreeMap;
 
 /// Names that one part of a directory lists; the kernel skips parts when it looks for one.

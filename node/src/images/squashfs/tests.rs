@@ -1,8 +1,8 @@
 //! Disks as squashfs-tools read them; that kernels do is what container VMs show.
 
 use super::*;
-use crate::images::tar_out::entry;
-use crate::images::tar_stream::TarKind;
+use berth_tar::TarKind;
+use berth_tar::entry;
 use std::collections::BTreeMap;
 use std::process::Command;
 

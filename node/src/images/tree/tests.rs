@@ -1,7 +1,7 @@
 //! Layers over layers, by hand and against a plainer model.
 
 use super::*;
-use crate::images::tar_out::entry;
+use berth_tar::entry;
 
 const DIRECTORY: TarKind = TarKind::Directory;
 const FILE: TarKind = TarKind::File;

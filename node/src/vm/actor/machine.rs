@@ -197,8 +197,8 @@ impl VmActor {
         let machine = self.machine.borrow().clone();
         let (Some(machine), Some(queues)) = (machine, self.queues.take()) else { return };
         let (news, heard) = mpsc::channel(NEWS);
-        let silence = self.hypervisor.deadlines().silence;
-        self.link = Some(tokio::spawn(guest_link::run(machine, queues, news, silence)));
+        let (silence, modules) = (self.hypervisor.deadlines().silence, self.hypervisor.modules());
+        self.link = Some(tokio::spawn(guest_link::run(machine, queues, news, silence, modules)));
         self.hear(heard, context);
     }
 

@@ -20,6 +20,10 @@ impl Link {
         let received = self.endpoint.receive(bytes);
         while let Some(message) = self.endpoint.pop() {
             let heard = match codec::decode(&message, TO_HOST_MESSAGE_MAX) {
+                Ok(GuestToHost::ReadModule(request)) => {
+                    self.serve_module(request).await;
+                    None
+                }
                 Ok(message) => self.understand(message),
                 Err(error) => Some(News::Broken(format!("a message that is none: {error}"))),
             };
@@ -106,6 +110,8 @@ impl Link {
             }
             // Of a machine that was nobody's yet.
             GuestToHost::Rehearsed => None,
+            // `hear` serves it, since it waits for a file.
+            GuestToHost::ReadModule(_) => None,
         }
     }
 

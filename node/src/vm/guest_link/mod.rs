@@ -11,6 +11,7 @@
 //! |---|---|
 //! | `saying` | requests and stdin on their way into the channel |
 //! | `hearing` | what the agent says, as answers and news |
+//! | `modules` | kernel modules that the guest asks for |
 //! | `moving` | a link that goes along with its run |
 //!
 //! Promises: requests keep their order, stdin keeps its own; stdin never runs ahead of the agent's credit;
@@ -18,6 +19,7 @@
 //! Does not: decide what news mean.
 
 mod hearing;
+mod modules;
 mod moving;
 mod saying;
 
@@ -25,8 +27,8 @@ use super::exec::{Ends, Listener, Listeners};
 use crate::hypervisor::{GuestStream, RunningVm};
 use berth_model::exec::ToExec;
 use berth_model::guest::{
-    CLOCKS_SINCE, ExitStatus, GuestNics, HostToGuest, NICS_SINCE, PROTOCOL_MAX, PROTOCOL_MIN,
-    Standing, StartFailure, VOLUMES_SINCE,
+    CLOCKS_SINCE, DEVICES_SINCE, ExitStatus, GuestNics, HostToGuest, NICS_SINCE, PROTOCOL_MAX,
+    PROTOCOL_MIN, Standing, StartFailure, VOLUMES_SINCE,
 };
 use berth_model::handover::AgentLink;
 use berth_model::migration::MigrationNumber;
@@ -36,6 +38,7 @@ use berth_model::{HealthReport, Limits, VolumeId};
 use berth_wire::channel::Endpoint;
 use bytes::Bytes;
 use std::collections::VecDeque;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, ReadHalf, WriteHalf};
@@ -52,6 +55,8 @@ const OLDER_THAN_VOLUMES: &str =
     "the guest's agent is older than volumes; run `cargo xtask assets`";
 const OLDER_THAN_NETWORKS: &str =
     "the guest's agent is older than networks; run `cargo xtask assets`";
+const OLDER_THAN_DEVICES: &str =
+    "the guest's agent is older than devices and volume subpaths; run `cargo xtask assets`";
 
 /// What is asked of the agent.
 #[derive(Debug)]
@@ -145,8 +150,9 @@ pub async fn run(
     mut queues: Queues,
     news: mpsc::Sender<News>,
     silence: Duration,
+    modules: Option<PathBuf>,
 ) {
-    let mut link = Link::new(silence);
+    let mut link = Link { modules, ..Link::new(silence) };
     let inherited = queues.inherited.take().map(|(number, saved)| link.inherit(number, *saved));
     for known in inherited.into_iter().flatten() {
         if news.send(known).await.is_err() {
@@ -175,6 +181,8 @@ struct Over;
 struct Link {
     endpoint: Endpoint,
     silence: Duration,
+    /// See [`crate::hypervisor::Hypervisor::modules`].
+    modules: Option<PathBuf>,
     /// The process runs, as far as the agent said.
     running: bool,
     size: Option<(u16, u16)>,
@@ -208,6 +216,7 @@ impl Link {
         Link {
             endpoint: Endpoint::host(PROTOCOL_MIN..=PROTOCOL_MAX),
             silence,
+            modules: None,
             running: false,
             size: None,
             frozen: None,
@@ -298,6 +307,10 @@ impl Link {
         let is_volume = |text: &String| matches!(Mount::read(text), Mount::Volume(_));
         if self.is_older_than(VOLUMES_SINCE) && mounts.iter().any(is_volume) {
             return Some(OLDER_THAN_VOLUMES);
+        }
+        let is_newer = |text: &String| Mount::read(text).is_device_or_subpath();
+        if self.is_older_than(DEVICES_SINCE) && mounts.iter().any(is_newer) {
+            return Some(OLDER_THAN_DEVICES);
         }
         let has_nics = !self.nics.is_empty();
         (self.is_older_than(NICS_SINCE) && has_nics).then_some(OLDER_THAN_NETWORKS)

@@ -39,6 +39,8 @@ impl Link {
             // Who wrote it may have left.
             let _ = std::mem::replace(taken, oneshot::channel().0).send(());
         }
+        // An older target could not decode these, and the guest asks again.
+        self.waiting.retain(|message| !matches!(message, HostToGuest::Module(_)));
         // Who asked may have given up.
         let _ = answer.send(AgentLink {
             channel,

@@ -76,6 +76,7 @@ fn an_older_agent_is_not_set_up_with_volumes() {
         read_only: false,
         copy: true,
         keep: false,
+        subpath: String::new(),
         found: None,
     };
     let (directory, volume) = ("/own".to_owned(), Mount::Volume(mount).text());

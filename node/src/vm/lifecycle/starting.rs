@@ -37,7 +37,7 @@ pub(super) fn adopting(wish: Wish, event: Event, now: Timestamp, deadlines: &Dea
         Event::Left(Left::Nothing { launched: true }) => {
             // A process that ran has its end in the log; of one that did not tell, it is safer to say
             // that it ran.
-            seek(Cause::Vanished { started: true }, String::new())
+            seek(Cause::LostWithHost, String::new())
         }
         Event::Left(Left::Machine { started_at }) => match (wish, started_at) {
             (Wish::Kill, _) => {

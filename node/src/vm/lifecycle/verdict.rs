@@ -45,6 +45,8 @@ pub enum Cause {
     Vanished {
         started: bool,
     },
+    /// The machine was already gone when this node adopted the run.
+    LostWithHost,
 }
 
 /// Of a container whose end nobody saw.
@@ -71,7 +73,8 @@ impl Cause {
             | Cause::SetupTimeout
             | Cause::LogOverflow
             | Cause::Broken(_)
-            | Cause::Vanished { .. } => exit,
+            | Cause::Vanished { .. }
+            | Cause::LostWithHost => exit,
         }
     }
 
@@ -94,6 +97,13 @@ impl Cause {
         };
         let (kind, code, error) = match self {
             Cause::Known(verdict) => return verdict,
+            Cause::LostWithHost => {
+                return Verdict {
+                    kind: Kind::Exited,
+                    exit: Exit::lost_with_host(),
+                    finished_at: now,
+                };
+            }
             Cause::Ordered { code, started: true } => (Kind::Exited, code, String::new()),
             Cause::Ordered { code, started: false } => {
                 let error = "ended by order before its process started".to_owned();

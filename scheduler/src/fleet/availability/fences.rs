@@ -88,19 +88,7 @@ impl Fleet {
     pub(in crate::fleet) fn fence_host(&mut self, at: At, number: u64) -> Answer {
         let incident = self.silence(number)?;
         let (host, off) = (incident.host, incident.off);
-        let casualty = |vm: &ContainerVm, grace_seconds| Casualty {
-            name: vm.name.clone(),
-            epoch: vm.epoch,
-            grace_seconds,
-            fate: Fate::Fenced,
-            since: at.time,
-            proof: None,
-            fresh_delta: false,
-            overlapped_until: None,
-            decided: at.time,
-            is_locked_out: false,
-        };
-        let more = self.to_fence(incident).map(|(vm, grace)| (vm.id, casualty(vm, grace)));
+        let more = self.to_fence(incident).map(|(vm, grace)| (vm.id, fenced(vm, grace, at.time)));
         let more: Vec<(ContainerId, Casualty)> = more.collect();
         if more.is_empty() {
             return Ok(Change::Nothing);
@@ -172,8 +160,7 @@ impl Fleet {
         let milestone = Milestone::Proved { proof, runs: count_of(proved.len()) };
         self.change_incident(at, number, |incident| note(incident, at.time, milestone));
         for id in proved {
-            let error = format!("its host {name} {fate}; see `berth incident show {number}`");
-            self.lose(at, host, id, proof, Exit { code: UNTOLD, oom_killed: false, error });
+            self.lose(at, host, id, proof, lost_exit(&name, fate, number));
         }
         self.evict_removals(at, host);
         true
@@ -314,6 +301,27 @@ impl Fleet {
         });
         true
     }
+}
+
+/// The record of a run that is to end.
+pub(super) fn fenced(vm: &ContainerVm, grace_seconds: u32, time: Timestamp) -> Casualty {
+    Casualty {
+        name: vm.name.clone(),
+        epoch: vm.epoch,
+        grace_seconds,
+        fate: Fate::Fenced,
+        since: time,
+        proof: None,
+        fresh_delta: false,
+        overlapped_until: None,
+        decided: time,
+        is_locked_out: false,
+    }
+}
+
+pub(super) fn lost_exit(host: &str, fate: &str, incident: u64) -> Exit {
+    let error = format!("its host {host} {fate}; see `berth incident show {incident}`");
+    Exit { code: UNTOLD, oom_killed: false, error }
 }
 
 fn count_of(runs: usize) -> u32 {

@@ -58,10 +58,24 @@ impl Fleet {
         finding: Finding,
         timeline: Vec<(Timestamp, Milestone)>,
     ) -> Option<ClusterId> {
+        let incident = self.new_incident(at, host, finding, timeline)?;
+        let cluster = incident.cluster;
+        self.availability.put_incident(at.index, incident);
+        Some(cluster)
+    }
+
+    /// Takes the next number. The caller stores the incident.
+    pub(super) fn new_incident(
+        &mut self,
+        at: At,
+        host: HostId,
+        finding: Finding,
+        timeline: Vec<(Timestamp, Milestone)>,
+    ) -> Option<Incident> {
         let known = self.host(host).filter(|_| self.feature_level >= FeatureLevel::AVAILABILITY)?;
         let (host_name, cluster) = (known.facts.name.clone(), known.cluster);
         self.availability.kept.incidents_opened += 1;
-        let incident = Incident {
+        Some(Incident {
             number: self.availability.kept.incidents_opened,
             host,
             host_name,
@@ -75,9 +89,7 @@ impl Fleet {
             casualties: BTreeMap::new(),
             ended: None,
             timeline,
-        };
-        self.availability.put_incident(at.index, incident);
-        Some(cluster)
+        })
     }
 
     /// Of hosts that fell silent before the cell knew incidents.

@@ -13,6 +13,7 @@
 //! | `brake` | too many at once move nothing |
 //! | `rescue` | whether a run could go on elsewhere |
 //! | `fences` | runs are ordered to end, and are proved to have |
+//! | `reboots` | runs that a host reports as lost before they were fenced |
 //! | `recovery` | in which order they start again |
 //!
 //! Promises: a run keeps its host, its charge and its volumes until there is a proof that fits its promise
@@ -24,6 +25,7 @@ mod brake;
 mod cuts;
 mod fences;
 mod incidents;
+mod reboots;
 mod recovery;
 mod rescue;
 #[cfg(test)]

@@ -9,6 +9,8 @@ use super::super::admit::{Load, Wish};
 use super::super::loads::is_available;
 use super::super::removal::is_connected;
 use super::super::rules::{Bucket, Matched, Spoken, Way};
+use berth_model::FeatureLevel;
+use berth_model::cpu::CPU_VENDOR_LABEL;
 use berth_model::migration::MIGRATES_LABEL;
 use berth_model::mobility::Obstacle;
 use berth_model::{
@@ -89,8 +91,13 @@ impl Fleet {
 
     /// Whether `target` can take over a machine that runs on `source`.
     pub(crate) fn are_alike(&self, source: HostId, target: &Host) -> Result<(), Obstacle> {
-        let own = self.host(source).and_then(|host| host.facts.labels.get(MIGRATES_LABEL));
-        if own.is_some() && own == target.facts.labels.get(MIGRATES_LABEL) {
+        let labels = |name: &str| {
+            let own = self.host(source).and_then(|host| host.facts.labels.get(name));
+            own.zip(target.facts.labels.get(name))
+        };
+        let vendors_differ = self.feature_level >= FeatureLevel::CPU_LEVELS
+            && labels(CPU_VENDOR_LABEL).is_some_and(|(own, other)| own != other);
+        if labels(MIGRATES_LABEL).is_some_and(|(own, other)| own == other) && !vendors_differ {
             return Ok(());
         }
         Err(Obstacle::Unlike { host: target.facts.name.clone() })

@@ -34,6 +34,7 @@ pub(crate) fn mounting(volumes: &[(u8, bool)]) -> ContainerSpec {
         read_only: !writes,
         copy: true,
         keep: false,
+        subpath: String::new(),
         found: None,
     };
     let volumes = volumes.iter().map(|volume| Mount::Volume(mount(volume)).text()).collect();

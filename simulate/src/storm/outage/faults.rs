@@ -132,6 +132,8 @@ impl Faults {
                     }
                 }
             }
+            // It is back before its lease ends, and often before it is called silent.
+            6 | 7 => self.begin(Some(hosts[first].body.id), Fault::Death, 500..9_000, around),
             _ => self.befall(hosts[first].body.id, around),
         }
     }

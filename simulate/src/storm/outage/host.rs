@@ -123,6 +123,8 @@ impl Host {
         }
         around.troubled.insert(body.id, around.now);
         if body.has(Fault::Death) {
+            let running = body.runs.values().filter(|run| run.machine == Machine::Running);
+            around.lost_power.extend(running.map(|run| (body.id, run.id)));
             (body.runs, body.copies, self.reset_at) = Default::default();
             body.facts.boot_id = around.now.to_string();
         }

@@ -61,6 +61,8 @@ pub enum Flaw {
     MoverSleeps,
     /// The leader releases each brake.
     BrakeSlips,
+    /// A node reports a run that it lost in a reboot as an ordinary exit.
+    RebootUnreported,
 }
 
 /// What came of one storm.

@@ -18,7 +18,7 @@ use berth_node::vm::migration::{Part, Side};
 const NOT_STARTED: i32 = 128;
 const KILLED: i32 = 137;
 /// Of a machine that ended, and not by its node's hand.
-const UNTOLD: i32 = 255;
+pub const UNTOLD: i32 = 255;
 
 /// What its host has of it.
 pub struct Run {
@@ -51,7 +51,7 @@ pub struct Actor {
     pub is_stopped: bool,
     pub is_killed: bool,
     /// What it tells of a machine that is not there.
-    code_if_gone: i32,
+    exit_if_gone: Exit,
     migrated: Option<MigrationNumber>,
     phase: Phase,
 }
@@ -136,7 +136,18 @@ impl Actor {
     pub fn adopting(run: &Run, around: &Around) -> Actor {
         let found = |part| Phase::Moving(Box::new(Passage::find(part, around)));
         let phase = run.part.clone().map_or(Phase::Running, found);
-        Actor::new(run.id.epoch, run.part.as_ref().map(|part| part.order.number), phase)
+        let migrated = run.part.as_ref().map(|part| part.order.number);
+        let mut actor = Actor::new(run.id.epoch, migrated, phase);
+        if run.machine == Machine::None {
+            actor.find_machine_gone(around);
+        }
+        actor
+    }
+
+    fn find_machine_gone(&mut self, around: &Around) {
+        if around.flaw != Some(Flaw::RebootUnreported) {
+            self.exit_if_gone = Exit::lost_with_host();
+        }
     }
 
     /// Whether it can end its machine now; an adopted one has none until its last migration is settled.
@@ -167,7 +178,7 @@ impl Actor {
             wish: None,
             is_stopped: false,
             is_killed: false,
-            code_if_gone: UNTOLD,
+            exit_if_gone: exit(UNTOLD),
             migrated,
             phase,
         }
@@ -181,7 +192,7 @@ impl Actor {
         around: &mut Around,
     ) -> Option<Ended> {
         let (now, is_killed) = (around.now, self.is_killed && !run.is_spared(around));
-        let code = match &mut self.phase {
+        let exit = match &mut self.phase {
             Phase::Starting { .. } if is_killed => return Some(Ended::Untold),
             Phase::Starting { until } if now < *until => return None,
             Phase::Starting { .. } => return self.launch(run, facts, body, around),
@@ -190,7 +201,7 @@ impl Actor {
                 let wish = self.wish.as_ref().filter(|wish| wish.order.number == number);
                 let is_wanted = wish.is_some_and(|wish| !wish.order.cancelled);
                 if is_killed && passage.is_sending() && run.machine != Machine::None {
-                    (run.machine, self.code_if_gone) = (Machine::None, KILLED);
+                    (run.machine, self.exit_if_gone) = (Machine::None, exit(KILLED));
                 }
                 let goes_on = is_wanted && !is_killed && !self.is_stopped;
                 let outcome = passage.turn(run, goes_on, body, around)?;
@@ -200,12 +211,14 @@ impl Actor {
                 return (!keeps).then_some(Ended::Untold);
             }
             Phase::Running | Phase::Stopping { .. } if run.machine == Machine::None => {
-                self.code_if_gone
+                self.exit_if_gone.clone()
             }
-            Phase::Running | Phase::Stopping { .. } if is_killed => KILLED,
+            Phase::Running | Phase::Stopping { .. } if is_killed => exit(KILLED),
             Phase::Stopping { until } if now < *until => return None,
-            Phase::Stopping { .. } => 0,
-            Phase::Running if now.is_multiple_of(2_000) && !run.is_frozen && around.mishap(2) => 1,
+            Phase::Stopping { .. } => exit(0),
+            Phase::Running if now.is_multiple_of(2_000) && !run.is_frozen && around.mishap(2) => {
+                exit(1)
+            }
             Phase::Running => {
                 let is_new = |part: &&Part| {
                     part.side == Side::Source && self.migrated < Some(part.order.number)
@@ -220,7 +233,6 @@ impl Actor {
             }
         };
         let RunId { container, epoch } = run.id;
-        let exit = Exit { code, oom_killed: false, error: String::new() };
         facts.push(Fact::VmExited { container, epoch, exit, finished_at: Timestamp(now) });
         Some(Ended::Told)
     }
@@ -239,6 +251,8 @@ impl Actor {
             Reach::Fails => "a datastore failed",
             // It is adopted, and its machine is gone.
             Reach::Answers if !around.store.traces.insert(run.id) => {
+                around.note("lost-in-reboot", || run.name.clone());
+                self.find_machine_gone(around);
                 self.phase = Phase::Running;
                 return None;
             }
@@ -260,4 +274,8 @@ impl Actor {
         facts.push(Fact::VmStartFailed { container, epoch, exit, finished_at: Timestamp(now) });
         Some(Ended::Told)
     }
+}
+
+fn exit(code: i32) -> Exit {
+    Exit { code, oom_killed: false, error: String::new() }
 }

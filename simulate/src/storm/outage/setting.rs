@@ -163,6 +163,7 @@ pub fn container(id: ContainerId, number: usize) -> CommandBody {
         read_only: false,
         copy: true,
         keep: false,
+        subpath: String::new(),
         found: None,
     });
     let restart = if number % 5 == 1 { RestartPolicy::No } else { RestartPolicy::Always };

@@ -30,7 +30,7 @@ fn cells_come_through_every_outage() {
     );
     // Each of them happens several times in most of them, so that other dice reach it too.
     let wanted = "dead isolated partitioned frozen thawed fenced lease-ended obeyed locked brake \
-                  datastore-lost live cold stayed drain balance";
+                  datastore-lost live cold stayed drain balance lost-in-reboot";
     let missed: Vec<&str> = wanted.split(' ').filter(|what| !counts.contains_key(what)).collect();
     assert!(count < usual || missed.is_empty(), "no storm came to these: {missed:?}");
 }
@@ -59,6 +59,7 @@ fn each_flaw_is_found_by_the_invariant_that_is_for_it() {
         (Flaw::RulesUntold, "against the rule"),
         (Flaw::MoverSleeps, "is on a drained host"),
         (Flaw::BrakeSlips, "the brake let go"),
+        (Flaw::RebootUnreported, "is still Exited"),
     ];
     for (flaw, objection) in flaws {
         let reasons =

@@ -16,9 +16,9 @@ use berth_model::change::Answer;
 use berth_model::command::{Command, CommandBody, Principal};
 use berth_model::migration::MigrationNumber;
 use berth_model::{EndpointId, HostId, RequestId, Timestamp};
-use berth_node::keeper::decide::Millis;
+use berth_node::keeper::decide::{Millis, RunId};
 use berth_scheduler::Fleet;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// After the storm all has healed by then: a restart waits ten minutes at most, a migration that failed as long.
@@ -48,6 +48,8 @@ pub struct Around {
     pub conduits: BTreeMap<MigrationNumber, Conduit>,
     /// When each host last had a fault of its own.
     pub troubled: BTreeMap<HostId, Millis>,
+    /// The runs that each host had whenever it died.
+    pub lost_power: BTreeSet<(HostId, RunId)>,
     pub counts: BTreeMap<&'static str, u64>,
     pub trace: Trace,
 }
@@ -65,9 +67,19 @@ impl World {
         let store = Store::of(seed);
         let hosts = (0..dice.within(5..7) as u32).map(|number| Host::new(number, &mut dice));
         let hosts = hosts.collect();
-        let (conduits, troubled, counts) = Default::default();
-        let around =
-            Around { now: 0, dice, flaw, is_calm: false, store, conduits, troubled, counts, trace };
+        let (conduits, troubled, lost_power, counts) = Default::default();
+        let around = Around {
+            now: 0,
+            dice,
+            flaw,
+            is_calm: false,
+            store,
+            conduits,
+            troubled,
+            lost_power,
+            counts,
+            trace,
+        };
         let (truth, faults, operator) = Default::default();
         World { around, truth, faults, hosts, leader: None, operator }
     }

@@ -134,6 +134,7 @@ impl Cell {
             read_only: false,
             copy: true,
             keep: false,
+            subpath: String::new(),
             found: None,
         };
         let wanted = Wanted {

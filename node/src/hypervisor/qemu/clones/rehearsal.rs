@@ -146,6 +146,7 @@ async fn converse(
                 | GuestToHost::Frozen { .. }
                 | GuestToHost::VolumeFrozen { .. }
                 | GuestToHost::NicsSet { .. }
+                | GuestToHost::ReadModule(_)
                 | GuestToHost::Exec { .. } => {}
             }
         }

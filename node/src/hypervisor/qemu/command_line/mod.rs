@@ -9,6 +9,7 @@
 //! The machine stands here; `disks`, `volumes` and `network` add their devices, `execution` what depends on the
 //! accelerator.
 
+pub mod cpu;
 mod disks;
 mod execution;
 mod network;
@@ -252,7 +253,7 @@ impl Words {
         let memory = if numa.len() > 1 { "" } else { "memory-backend=ram," };
         let devices = "sata=off,smm=off,vmport=off,usb=off";
         self.pair("-machine", format!("{},{memory}{devices}", machine.machine_type));
-        self.pair("-cpu", cpu_model);
+        self.pair("-cpu", cpu::option(cpu_model));
     }
 
     fn kernel(&mut self, machine: &Machine) {

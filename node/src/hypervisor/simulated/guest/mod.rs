@@ -282,6 +282,8 @@ impl Guest {
             HostToGuest::FreezeVolume { volume, seconds } => {
                 self.say(GuestToHost::VolumeFrozen { volume, frozen: seconds > 0 });
             }
+            // A simulated guest asks for none.
+            HostToGuest::Module(_) => {}
             HostToGuest::SetNics(nics) => {
                 let slots = nics.nics.iter().map(|nic| nic.slot).collect();
                 self.say(GuestToHost::NicsSet { slots });

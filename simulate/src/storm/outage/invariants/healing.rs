@@ -3,15 +3,17 @@
 //!
 //! What has run with `--restart always`, and what was lost with its host, should run until a client says otherwise.
 
-use super::super::run::Machine;
+use super::super::run::{Machine, UNTOLD};
 use super::super::setting::{CLUSTER_ID, SHARES};
-use super::super::world::World;
+use super::super::world::{Around, World};
 use super::Step;
 use crate::checks::has_place;
+use berth_model::availability::Care;
 use berth_model::mobility::{Cause, Obstacle};
 use berth_model::{
-    CommandBody, ContainerId, ContainerVm, Rejection, RestartPolicy, Timestamp, VmState,
+    CommandBody, ContainerId, ContainerVm, Fact, Rejection, RestartPolicy, Timestamp, VmState,
 };
+use berth_node::keeper::decide::RunId;
 use berth_scheduler::Fleet;
 use berth_scheduler::mobility::{Leaving, Usage, advise, drain_status};
 use std::collections::BTreeSet;
@@ -19,7 +21,7 @@ use std::collections::BTreeSet;
 /// Those that should run.
 pub type Memory = BTreeSet<ContainerId>;
 
-pub fn note(step: &Step<'_>, owed: &mut Memory) {
+pub fn note(step: &Step<'_>, owed: &mut Memory, around: &Around) {
     if let CommandBody::StopContainer { id, .. }
     | CommandBody::StartContainer { id }
     | CommandBody::RestartContainer { id, .. }
@@ -48,6 +50,25 @@ pub fn note(step: &Step<'_>, owed: &mut Memory) {
             owed.remove(&id);
         }
     }
+    owed.extend(lost_in_reboot(step, around));
+}
+
+/// Those whose end a host reports, and whose machines it had when it lost its power.
+fn lost_in_reboot(step: &Step<'_>, around: &Around) -> Vec<ContainerId> {
+    let CommandBody::Observe { host, facts } = &step.command.body else { return Vec::new() };
+    let lost = facts.iter().filter_map(|fact| {
+        let Fact::VmExited { container, epoch, exit, .. } = fact else { return None };
+        let run = RunId { container: *container, epoch: *epoch };
+        let is_lost = exit.code == UNTOLD && around.lost_power.contains(&(*host, run));
+        step.before.container(*container).filter(|vm| vm.epoch == *epoch && is_lost)
+    });
+    let should_run = |vm: &&ContainerVm| {
+        matches!(vm.state, VmState::Running { host: on, stop: None, .. } if on == *host)
+            && Care::of(&vm.spec).fails_over
+            && !vm.spec.auto_remove
+            && !is_shared(vm)
+    };
+    lost.filter(should_run).map(|vm| vm.id).collect()
 }
 
 /// What is not as it should be yet.

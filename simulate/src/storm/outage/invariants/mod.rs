@@ -35,7 +35,7 @@ pub struct Memory {
 
 /// Names the first that does not hold.
 pub fn after_command(step: &Step<'_>, memory: &mut Memory, around: &mut Around) -> Option<String> {
-    healing::note(step, &mut memory.healing);
+    healing::note(step, &mut memory.healing, around);
     let recount = || step.after.check_invariants().err();
     alone::check_epochs(step)
         .or_else(|| proof::check_records(step, &memory.proof, around))

@@ -3,7 +3,7 @@
 use super::header::number;
 use super::variant_tests::set_checksum;
 use super::*;
-use crate::images::tar_out::{TarWriter, entry};
+use crate::writer::{TarWriter, entry};
 use tar::{EntryType, Header};
 
 pub(super) fn read_all(bytes: &[u8]) -> Result<Vec<(TarEntry, Vec<u8>)>, TarError> {

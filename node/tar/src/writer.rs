@@ -4,7 +4,7 @@
 //! Promises: what was appended is in the stream to the byte, in the order of the calls. Does not:
 //! check that the entries make sense together.
 
-use crate::images::tar_stream::{TarEntry, TarKind};
+use crate::{TarEntry, TarKind};
 use std::io::{self, Read, Write};
 use tar::{EntryType, Header};
 
@@ -120,9 +120,8 @@ fn record(key: &[u8], value: &[u8], records: &mut Vec<u8>) {
     records.push(b'\n');
 }
 
-/// An entry with usual permissions, for tests to change.
-#[cfg(test)]
-pub(crate) fn entry(path: &str, kind: TarKind) -> TarEntry {
+/// An empty entry of root's with the usual permissions.
+pub fn entry(path: &str, kind: TarKind) -> TarEntry {
     TarEntry {
         path: path.as_bytes().to_vec(),
         mode: if kind == TarKind::Directory { 0o755 } else { 0o644 },

@@ -11,12 +11,15 @@ mod entry;
 mod header;
 mod holes;
 mod pax;
+mod sparse;
+mod writer;
 
 pub use entry::{TarEntry, TarKind};
+pub use writer::{TarWriter, entry};
 
-use super::sparse::{Next, Sparse};
 use header::{DEVICE_MAJOR, DEVICE_MINOR, GID, Header, MODE, MTIME, SIZE, UID, until_nul};
 use pax::Pax;
+use sparse::{Next, Sparse};
 use std::io::{self, Read};
 
 const BLOCK: u64 = 512;

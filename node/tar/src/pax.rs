@@ -1,6 +1,6 @@
 //! The records of one PAX extended header. Pure.
 
-use crate::images::sparse::Records;
+use crate::sparse::Records;
 use std::collections::BTreeMap;
 
 /// What it overrides in the next entry.

@@ -2,7 +2,7 @@
 
 use super::header::{Header, number};
 use super::{BLOCK, MAP_MAX, TarError, TarStream, read_some};
-use crate::images::sparse::{MapPlace, Records, Sparse, pairs};
+use crate::sparse::{MapPlace, Records, Sparse, pairs};
 use std::io::Read;
 
 impl<R: Read> TarStream<R> {

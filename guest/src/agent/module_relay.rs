@@ -1,0 +1,41 @@
+//! Passes requests for kernel modules from [`crate::modprobe`] to the node, and chunks back. It keeps no state:
+//! what is dropped here is asked for again.
+
+use super::Agent;
+use crate::modprobe;
+use crate::source::{Poller, Source, Token};
+use crate::trouble::{Trouble, While as _};
+use berth_model::guest::{DEVICES_SINCE, GuestToHost, ModuleChunk, ModuleRequest};
+use berth_wire::codec;
+use rustix::net::{SendFlags, SocketAddrUnix, sendto};
+use std::os::unix::net::UnixDatagram;
+
+const REQUEST_MAX: usize = 1024;
+
+pub(super) fn listen(poller: &Poller) -> Result<Source, Trouble> {
+    let doing = || format!("bind {}", modprobe::RELAY);
+    let socket = UnixDatagram::bind(modprobe::RELAY).during(doing)?;
+    socket.set_nonblocking(true).during(doing)?;
+    Source::register(poller, Token::Modules, socket.into())
+}
+
+impl Agent {
+    pub(super) fn relay_module_request(&mut self) -> bool {
+        let Ok(Some(length)) = self.modules.read(&mut self.buffer) else { return false };
+        let Ok(request) = codec::decode::<ModuleRequest>(&self.buffer[..length], REQUEST_MAX)
+        else {
+            return true;
+        };
+        if self.endpoint.protocol().is_some_and(|protocol| protocol < DEVICES_SINCE) {
+            self.relay_module_chunk(&ModuleChunk { request, size: 0, bytes: Vec::new() });
+        } else if self.endpoint.in_step() && self.unsent.is_empty() {
+            self.tell(GuestToHost::ReadModule(Box::new(request)));
+        }
+        true
+    }
+
+    pub(super) fn relay_module_chunk(&self, chunk: &ModuleChunk) {
+        let _it_may_have_given_up = SocketAddrUnix::new(modprobe::socket_of(chunk.request.pid))
+            .and_then(|to| sendto(&self.modules, &codec::encode(chunk), SendFlags::DONTWAIT, &to));
+    }
+}

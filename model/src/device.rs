@@ -1,0 +1,35 @@
+//! Devices of the guest kernel that a container may use: `--device` and `--device-cgroup-rule`.
+
+use serde::{Deserialize, Serialize};
+
+/// Label of hosts whose nodes support devices and volume subpaths; its value is [`crate::volume::KNOWN`].
+pub const DEVICES_LABEL: &str = "berth.devices";
+
+/// A rule that allows access to devices, and where a device node is created.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Device {
+    pub kind: DeviceKind,
+    /// `None` matches every number.
+    pub major: Option<u32>,
+    pub minor: Option<u32>,
+    /// A sum of [`Self::MKNOD`], [`Self::READ`] and [`Self::WRITE`].
+    pub access: u8,
+    /// In the container. Empty for a rule without a node.
+    pub path: String,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum DeviceKind {
+    All,
+    Block,
+    Character,
+}
+
+impl Device {
+    /// The bits are those of the kernel's device filter.
+    pub const MKNOD: u8 = 1;
+    pub const READ: u8 = 2;
+    pub const WRITE: u8 = 4;
+    pub const FULL_ACCESS: u8 = Self::MKNOD | Self::READ | Self::WRITE;
+}
