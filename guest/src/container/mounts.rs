@@ -8,7 +8,7 @@
 
 use super::volumes::{Taken, Volumes};
 use crate::power::say;
-use crate::root::{BASE, DELTA, HOST_FILES, ROOT};
+use crate::root::{BASE, DELTA, HOST_FILES, ROOT, UPPER};
 use crate::trouble::{Trouble, While as _};
 use crate::{device_rules, host_files};
 use berth_model::confinement::{MASKED_PATHS, READ_ONLY_PATHS};
@@ -34,6 +34,7 @@ const NO_SUID_DEV_EXEC: MountFlags =
 /// The kernel's defaults for a tmpfs, in bytes and inodes, scale with the machine's memory. With these and a size
 /// of 100%, the container's memory limit comes first.
 const TMPFS_INODES: u64 = 8 << 20;
+const MOUNT_TABLE: &str = "/etc/mtab";
 
 /// Name, major, minor, permissions of the devices in /dev.
 const DEVICES: [(&str, u32, u32); 6] = [
@@ -61,6 +62,7 @@ pub fn enter(spec: &GuestSpec) -> Result<(), Trouble> {
     mount_change("/", private).during(|| "make mounts private")?;
     let files = detached_host_files()?;
     let mut volumes = Volumes::take(spec)?;
+    let has_own_table = fs::symlink_metadata(format!("{UPPER}{MOUNT_TABLE}")).is_ok();
     std::env::set_current_dir(ROOT).during(|| "enter the container's root")?;
     for target in ["/sys/fs/cgroup", "/sys", "/proc", "/dev", DELTA, BASE] {
         unmount(target, UnmountFlags::DETACH).during(|| format!("leave {target}"))?;
@@ -73,7 +75,7 @@ pub fn enter(spec: &GuestSpec) -> Result<(), Trouble> {
     kernel_file_systems(spec)?;
     devices()?;
     // A full disk must not keep a container from starting.
-    docker_files().unwrap_or_else(|trouble| say(&trouble.text()));
+    docker_files(has_own_table).unwrap_or_else(|trouble| say(&trouble.text()));
     for (path, place) in outer_first(places(spec, &volumes)) {
         match place {
             Place::Tmpfs(wanted) => mount_tmpfs(wanted)?,
@@ -264,15 +266,16 @@ fn make_device(device: &Device) -> Result<(), Trouble> {
     }
 }
 
-/// What Docker's init layer adds to every image, beside the host files.
-fn docker_files() -> Result<(), Trouble> {
+/// What Docker's init layer adds to every image, beside the host files. It replaces the image's
+/// `/etc/mtab`, but not one that the container wrote or removed.
+fn docker_files(has_own_table: bool) -> Result<(), Trouble> {
     const MARKER: &str = "/.dockerenv";
-    const MOUNT_TABLE: &str = "/etc/mtab";
     if fs::symlink_metadata(MARKER).is_err() {
         make_file(MARKER)?;
         chmod(MARKER, Mode::from_raw_mode(0o755)).during(|| format!("make {MARKER}"))?;
     }
     match fs::symlink_metadata(MOUNT_TABLE) {
+        _ if has_own_table => return Ok(()),
         Ok(found) if found.is_file() => {
             fs::remove_file(MOUNT_TABLE).during(|| format!("replace {MOUNT_TABLE}"))?;
         }

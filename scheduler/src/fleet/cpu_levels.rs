@@ -16,14 +16,16 @@ impl Fleet {
         mismatch(self.cluster_with_level(host.cluster)?, &host.facts)
     }
 
-    /// Refuses a host that is new to the cluster and below a level that cannot fall.
+    /// Refuses a host that is new to the cluster and below a level that cannot fall. During a roll call it is
+    /// admitted, into maintenance: the cell must hear what runs there.
     pub(super) fn check_joining_cpu(
         &self,
         id: HostId,
         cluster: ClusterId,
         facts: &HostFacts,
     ) -> Result<(), Rejection> {
-        let is_new = self.host(id).is_none_or(|host| host.cluster != cluster);
+        let is_new =
+            self.roll_call.is_none() && self.host(id).is_none_or(|host| host.cluster != cluster);
         let Some(cluster) = self.cluster_with_level(cluster).filter(|_| is_new) else {
             return Ok(());
         };
@@ -241,5 +243,16 @@ mod tests {
         }
         let fits = |n| cell.fleet.are_alike(host_id(1), cell.fleet.host(host_id(n)).unwrap());
         assert_eq!([fits(2).is_ok(), fits(3).is_ok()], [true, false]);
+    }
+
+    #[test]
+    fn a_restored_cell_hears_a_weaker_host_that_its_backup_did_not_know() {
+        let mut cell = cell(&[V3]);
+        cell.run(1, 1);
+        cell.fleet.begin_anew(cell.fleet.index() + 1, berth_model::Incarnation(7));
+        cell.index = cell.fleet.index();
+        cell.fleet = Fleet::decode(&cell.fleet.encode()).unwrap();
+        join(&mut cell, 2, V2).unwrap();
+        assert!(cell.fleet.host(host_id(2)).unwrap().maintenance);
     }
 }

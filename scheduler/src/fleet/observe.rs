@@ -33,9 +33,13 @@ impl Fleet {
             Fact::VmStarted { container, epoch, started_at } => {
                 self.vm_started(at, host, container, epoch, started_at)
             }
-            Fact::VmExited { container, epoch, exit, finished_at }
-            | Fact::VmStartFailed { container, epoch, exit, finished_at } => {
-                self.vm_ended(at, host, container, epoch, exit, finished_at)
+            Fact::VmExited { container, epoch, exit, finished_at } => {
+                exit.is_lost_with_host() && self.lose_with_host(at, host, container, epoch)
+                    || self.vm_ended(at, host, container, epoch, exit, finished_at)
+            }
+            Fact::VmStartFailed { container, epoch, exit, finished_at } => {
+                self.has_started(container) && self.lose_with_host(at, host, container, epoch)
+                    || self.vm_ended(at, host, container, epoch, exit, finished_at)
             }
             Fact::Discarded { container } => {
                 self.leftover_discarded(at, host, container) || self.discarded(at, host, container)
@@ -143,13 +147,7 @@ impl Fleet {
                 self.lose(at, host, id, Proof::Reported, exit);
                 return true;
             }
-            Some(_) => {
-                let is_lost =
-                    exit.is_lost_with_host() && self.feature_level >= FeatureLevel::HOST_RESTARTS;
-                if is_lost && self.lose_with_host(at, host, id) {
-                    return true;
-                }
-            }
+            Some(_) => {}
             None => {
                 if self.note_overlap(at, host, (id, epoch), &exit, finished_at) {
                     return true;

@@ -3,7 +3,8 @@
 //! Promises: a container and all its new volumes are one decision, so that some host reaches them all. Does
 //! not: hold that place; apply looks again, and the planner chooses the host.
 
-use berth_model::volume::{KNOWN, StorePlace, VOLUMES_LABEL};
+use berth_model::device::DEVICES_LABEL;
+use berth_model::volume::{KNOWN, Mount, StorePlace, VOLUMES_LABEL};
 use berth_model::{
     Bytes, ContainerSpec, Demand, DiskDemand, EndpointId, Explanation, Host, Volume, VolumePlace,
     VolumeStore,
@@ -77,7 +78,9 @@ pub fn demand(fleet: &Fleet, spec: &ContainerSpec) -> Demand {
 pub fn reaches(fleet: &Fleet, host: &Host, spec: &ContainerSpec) -> bool {
     let mounted = spec.mounted();
     let mut datastores = mounted.keys().filter_map(|id| fleet.volume(*id)?.datastore());
+    let is_newer = |mount: Mount| mount.is_device_or_subpath();
     (mounted.is_empty() || host.facts.knows_volumes())
+        && (host.facts.labels.contains_key(DEVICES_LABEL) || !spec.mounts().any(is_newer))
         && datastores.all(|id| host.facts.datastores.contains_key(&id))
 }
 

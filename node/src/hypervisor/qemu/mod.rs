@@ -82,6 +82,9 @@ use tokio::sync::Semaphore;
 /// How a node that was started again waits for a monitor that may be busy with its predecessor's end.
 const MONITOR_LIMIT: Duration = Duration::from_secs(10);
 
+/// In the state directory: the CPU model of the last launch. The cluster's model may be below the host's level.
+const CPU_MODEL_FILE: &str = "cpu-model";
+
 /// This host's QEMU, and what was found out about it.
 #[derive(Debug)]
 pub struct Qemu {
@@ -128,7 +131,9 @@ impl Qemu {
         let (program, makers) = (options.program.clone(), options.makers());
         let (jail, mut clones) = (options.jail(&version), options.clones.clone());
         if let Some(usual) = clones.usual.as_mut().filter(|usual| usual.cpu_model == AUTO) {
-            usual.cpu_model = cpu.level.model().to_owned();
+            let last = std::fs::read_to_string(options.state_directory.join(CPU_MODEL_FILE));
+            let last = last.ok().filter(|model| !model.is_empty());
+            usual.cpu_model = last.unwrap_or_else(|| cpu.level.model().to_owned());
         }
         storage_daemon::sweep(options.run_directory()).await;
         let clones =
@@ -263,7 +268,13 @@ impl Hypervisor for Qemu {
     }
 
     async fn launch(&self, plan: &LaunchPlan) -> Result<Arc<dyn RunningVm>, LaunchError> {
-        Ok(Arc::new(self.begin(plan, Beginning::Boot).await?))
+        let vm = self.begin(plan, Beginning::Boot).await?;
+        let file = self.options.state_directory.join(CPU_MODEL_FILE);
+        if std::fs::read_to_string(&file).ok().as_ref() != Some(&plan.cpu_model) {
+            // Without it, the next node may prepare a template that nobody uses.
+            let _ = std::fs::write(file, &plan.cpu_model);
+        }
+        Ok(Arc::new(vm))
     }
 
     fn compatibility(&self) -> String {

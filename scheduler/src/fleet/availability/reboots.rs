@@ -7,21 +7,35 @@ use super::super::{At, Fleet};
 use super::fences::{fenced, lost_exit};
 use super::incidents::note;
 use berth_model::availability::{Care, Fate, Finding, Incident, Milestone, Proof};
-use berth_model::{ContainerId, HostId};
+use berth_model::{ContainerId, Epoch, FeatureLevel, HostId, VmState};
 
 /// Losses that a host reports within this time after the end of an incident belong to that incident.
 const SAME_OUTAGE_MS: u64 = 60_000;
 
 impl Fleet {
-    /// The present run of `id` was gone when the node of `host` started. Returns false for a container VM with
-    /// `berth.ha=off`, which is left to its restart policy.
+    /// Whether its present run is known to have started. A node that fails to start that run has lost it: the host
+    /// has restarted, and a datastore is not mounted yet. Runs from before a restore are not started again.
+    pub(in crate::fleet) fn has_started(&self, id: ContainerId) -> bool {
+        self.container(id).is_some_and(|vm| {
+            matches!(vm.state, VmState::Running { .. })
+                && vm.epoch >= self.incarnation.first_epoch()
+        })
+    }
+
+    /// The run was gone when the node of `host` started. Returns false if it is to end as any other: it is stale or
+    /// fenced, or has `berth.ha=off`.
     pub(in crate::fleet) fn lose_with_host(
         &mut self,
         at: At,
         host: HostId,
         id: ContainerId,
+        epoch: Epoch,
     ) -> bool {
         let Some(vm) = self.containers.get(&id).cloned() else { return false };
+        let is_placed = vm.epoch == epoch && vm.state.charged().is_some_and(|(on, _)| on == host);
+        if !is_placed || self.is_fenced(&vm) || self.feature_level < FeatureLevel::HOST_RESTARTS {
+            return false;
+        }
         let Some(number) = self.incident_of_reboot(at, host, id) else { return false };
         self.find(at, number, Finding::Dead);
         if !Care::of(&vm.spec).fails_over {
@@ -82,7 +96,7 @@ mod tests {
     use super::*;
     use berth_model::availability::AvailabilityPolicy;
     use berth_model::command::{CommandBody, Decision};
-    use berth_model::{ContainerSpec, Exit, Fact, FeatureLevel, Timestamp, VmState};
+    use berth_model::{ContainerSpec, Exit, Fact, Timestamp};
 
     fn cell(hosts: u8) -> Cell {
         let mut cell = Cell::guarded(hosts);
@@ -201,5 +215,17 @@ mod tests {
         cell.run(1, 1);
         report_lost(&mut cell, 1, &[1]);
         assert_eq!((cell.state_name(1), casualties(&cell)), ("exited", vec![]));
+    }
+
+    #[test]
+    fn a_run_that_its_node_cannot_find_again_is_lost_and_a_failed_first_start_is_not() {
+        let mut cell = cell(2);
+        cell.create(2, 100, demand());
+        for (n, epoch) in [(1, cell.run(1, 1)), (2, cell.start(2, 1))] {
+            let (container, finished_at) = (vm_id(n), Timestamp(cell.time));
+            cell.observe(1, Fact::VmStartFailed { container, epoch, exit: exit(128), finished_at });
+        }
+        assert_eq!([cell.state_name(1), cell.state_name(2)], ["waiting", "exited"]);
+        assert_eq!(casualties(&cell), [1]);
     }
 }

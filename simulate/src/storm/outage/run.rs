@@ -18,7 +18,7 @@ use berth_node::vm::migration::{Part, Side};
 const NOT_STARTED: i32 = 128;
 const KILLED: i32 = 137;
 /// Of a machine that ended, and not by its node's hand.
-pub const UNTOLD: i32 = 255;
+const UNTOLD: i32 = 255;
 
 /// What its host has of it.
 pub struct Run {
@@ -207,6 +207,10 @@ impl Actor {
                 let outcome = passage.turn(run, goes_on, body, around)?;
                 let keeps = passage.part.side.keeps(outcome.decision);
                 facts.push(outcome.fact(run.id.container, number, MigrationCost::default()));
+                // A target that rebooted after the decision has the run, and never had its machine.
+                if run.part.is_none() && run.machine == Machine::None {
+                    self.find_machine_gone(around);
+                }
                 self.phase = Phase::Running;
                 return (!keeps).then_some(Ended::Untold);
             }

@@ -73,7 +73,8 @@ pub struct ClonesOptions {
     pub spares: PathBuf,
     /// `None`: every machine boots by itself.
     pub limits: Option<Limits>,
-    /// A kind that is made ready before anybody asks. The CPU model `auto` stands for the host's level.
+    /// A kind that is made ready before anybody asks. The CPU model `auto` stands for that of the last
+    /// launch, or else the host's level.
     pub usual: Option<Kind>,
     pub metrics: CloneMetrics,
 }

@@ -3,7 +3,7 @@
 //!
 //! What has run with `--restart always`, and what was lost with its host, should run until a client says otherwise.
 
-use super::super::run::{Machine, UNTOLD};
+use super::super::run::Machine;
 use super::super::setting::{CLUSTER_ID, SHARES};
 use super::super::world::{Around, World};
 use super::Step;
@@ -57,9 +57,13 @@ pub fn note(step: &Step<'_>, owed: &mut Memory, around: &Around) {
 fn lost_in_reboot(step: &Step<'_>, around: &Around) -> Vec<ContainerId> {
     let CommandBody::Observe { host, facts } = &step.command.body else { return Vec::new() };
     let lost = facts.iter().filter_map(|fact| {
-        let Fact::VmExited { container, epoch, exit, .. } = fact else { return None };
+        let (Fact::VmExited { container, epoch, .. }
+        | Fact::VmStartFailed { container, epoch, .. }) = fact
+        else {
+            return None;
+        };
         let run = RunId { container: *container, epoch: *epoch };
-        let is_lost = exit.code == UNTOLD && around.lost_power.contains(&(*host, run));
+        let is_lost = around.lost_power.contains(&(*host, run));
         step.before.container(*container).filter(|vm| vm.epoch == *epoch && is_lost)
     });
     let should_run = |vm: &&ContainerVm| {
