@@ -129,6 +129,7 @@ impl<M: StateMachine> Core<M> {
             Members::decode(&entry.context).map_err(|error| unreadable(error.to_string()))?;
         next.at = entry.index;
         let change = self.members.now.change_to(&next);
+        self.node.mut_store().applied_members = next.clone();
         self.node.apply_conf_change(&change).map_err(|error| unreadable(error.to_string()))?;
         if !next.learners.is_empty() {
             // It takes no snapshot that it does not stand in, so one is due now.

@@ -286,18 +286,21 @@ impl<F: FileSystem + 'static> LogStore for EngineLog<F> {
         let mut entries = Vec::new();
         let max = usize::try_from(max_bytes).unwrap_or(usize::MAX);
         let engine = &self.engine;
-        self.cache
-            .read(|| {
-                engine.fetch_entries_to::<EntryCodec>(GROUP, low, high, Some(max), &mut entries)
-            })
-            .map_err(|error| match (error, self.files.last_read()) {
-                (Error::Corruption(detail), Some(path)) => LogError::Damaged(format!(
-                    "{} cannot be read for entries from {low} on: {detail}",
-                    path.display()
-                )),
-                (error, _) => failed("read")(error),
-            })?;
-        Ok(entries)
+        let fetch =
+            || engine.fetch_entries_to::<EntryCodec>(GROUP, low, high, Some(max), &mut entries);
+        // No checksum covers the byte that says whether a batch is compressed. If it is wrong, raft-engine
+        // fails to decompress or to decode, or it panics.
+        let detail = match catch_unwind(AssertUnwindSafe(|| self.cache.read(fetch))) {
+            Ok(Ok(_)) => return Ok(entries),
+            Ok(Err(Error::Corruption(detail))) => detail,
+            Ok(Err(Error::Other(_) | Error::Protobuf(_))) | Err(_) => {
+                "a batch cannot be decoded".to_owned()
+            }
+            Ok(Err(error)) => return Err(failed("read")(error)),
+        };
+        let file = self.files.last_read();
+        let path = file.as_deref().unwrap_or(Path::new(engine.path())).display();
+        Err(LogError::Damaged(format!("{path} cannot be read for entries from {low} on: {detail}")))
     }
 
     fn used_bytes(&self) -> u64 {

@@ -32,6 +32,8 @@ pub(crate) struct RaftStorage {
     snapshot: Option<Snapshot>,
     /// The group as the snapshot has it.
     members: Members,
+    /// The newest change of the group that was applied since the log was opened.
+    pub(crate) applied_members: Members,
     pub(crate) fetches: Fetches,
     /// What the newest entry held that had anything, when the log was opened.
     pub(crate) newest_at_open: Bytes,
@@ -77,6 +79,7 @@ impl RaftStorage {
             tail_bytes_max,
             snapshot: None,
             members: Members::default(),
+            applied_members: Members::default(),
             fetches: Fetches::default(),
             newest_at_open: Bytes::new(),
         };
@@ -274,12 +277,14 @@ impl Storage for RaftStorage {
         Ok(self.last)
     }
 
-    /// Only one that `to` stands in: a replica takes no other.
+    /// Only one that `to` stands in: a replica takes no other. A learner gets none from before the newest change.
+    /// Its number may have been given up in between, and it would end when a peer that lags tells it so.
     fn snapshot(&self, request_index: u64, to: u64) -> raft::Result<Snapshot> {
+        let newest = &self.applied_members;
+        let is_stale = newest.learners.contains(&to) && self.members.at < newest.at;
+        let fits = self.members.contains(to) && !is_stale;
         match &self.snapshot {
-            Some(snapshot)
-                if snapshot.get_metadata().index >= request_index && self.members.contains(to) =>
-            {
+            Some(snapshot) if snapshot.get_metadata().index >= request_index && fits => {
                 Ok(snapshot.clone())
             }
             Some(_) | None => Err(StorageError::SnapshotTemporarilyUnavailable.into()),

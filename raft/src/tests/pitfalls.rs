@@ -89,6 +89,19 @@ fn a_snapshot_is_not_offered_to_a_replica_that_it_does_not_know() {
     assert_eq!(refused, Err(Error::Store(StorageError::SnapshotTemporarilyUnavailable)));
 }
 
+#[test]
+fn a_learner_that_is_added_again_gets_no_snapshot_from_its_first_time() {
+    let mut state = durable(3, Some(Position { index: 9, term: 2 }));
+    state.members.learners.insert(4);
+    state.members.addresses.insert(4, ([127, 0, 0, 1], 7004).into());
+    state.members.at = 8;
+    let mut storage = storage(&state);
+    storage.applied_members = state.members.clone();
+    assert!(storage.snapshot(0, 4).is_ok());
+    storage.applied_members.at = 20;
+    assert_eq!([3, 4].map(|to| storage.snapshot(0, to).is_ok()), [true, false]);
+}
+
 /// Who joins would otherwise take the log from its first entry, which does not say who founded it.
 #[test]
 fn a_log_that_was_never_shortened_still_begins_with_a_snapshot_for_who_joins() {

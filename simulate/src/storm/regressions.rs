@@ -20,3 +20,16 @@ fn a_replica_with_a_stale_membership_catches_up() {
 fn the_overlap_of_a_fenced_run_is_recorded() {
     check(771_001_770);
 }
+
+/// A learner's number was given up and used again. It got a snapshot from its first time, and then believed a peer
+/// that had only seen its removal.
+#[test]
+fn a_learner_that_is_added_again_stays() {
+    check(795_573);
+}
+
+/// The target of a migration reboots after the decision and before it reports it.
+#[test]
+fn a_run_that_has_just_moved_restarts_after_a_reboot() {
+    check(795_004);
+}

@@ -236,6 +236,31 @@ proptest! {
     }
 }
 
+/// raft-engine has no checksum over these 16 bytes.
+#[test]
+fn every_flipped_bit_in_the_header_of_a_batch_is_noticed() {
+    /// The header of a file comes first.
+    const BATCH: usize = 24;
+    let name = "0000000000000001.raftlog";
+    // The larger batch is compressed.
+    for (bytes, bit) in [9, 6_000].into_iter().flat_map(|it| (0..128).map(move |bit| (it, bit))) {
+        let mut bench = Bench::new(1);
+        let batches = [bytes, 9].map(|bytes| Step::Append { back: 0, count: 2, bytes });
+        assert!(bench.run(&batches).is_none());
+        bench.disk.kill();
+        {
+            let mut content = bench.disk.content();
+            let file = content.names[&bench.directory.path().join(name)];
+            let file = content.files.get_mut(&file).unwrap();
+            file.now[BATCH + bit / 8] ^= 1 << (bit % 8);
+            file.synced[BATCH + bit / 8] ^= 1 << (bit % 8);
+        }
+        let read = bench.open().and_then(|()| bench.read());
+        let is_named = matches!(&read, Err(LogError::Damaged(text)) if text.contains(name));
+        assert!(is_named, "bit {bit} before {bytes} bytes: {:?}", read.map(drop));
+    }
+}
+
 #[test]
 fn a_failed_sync_ends_the_log_and_is_not_tried_again() {
     let mut bench = Bench::new(1);

@@ -208,7 +208,7 @@ impl Actor {
                 let keeps = passage.part.side.keeps(outcome.decision);
                 facts.push(outcome.fact(run.id.container, number, MigrationCost::default()));
                 // A target that rebooted after the decision has the run, and never had its machine.
-                if run.part.is_none() && run.machine == Machine::None {
+                if passage.part.side == Side::Target && run.part.is_none() {
                     self.find_machine_gone(around);
                 }
                 self.phase = Phase::Running;
