@@ -240,7 +240,7 @@ proptest! {
 #[test]
 fn every_flipped_bit_in_the_header_of_a_batch_is_noticed() {
     /// The header of a file comes first.
-    const BATCH: usize = 24;
+    const BATCH: usize = 69;
     let name = "0000000000000001.raftlog";
     // The larger batch is compressed.
     for (bytes, bit) in [9, 6_000].into_iter().flat_map(|it| (0..128).map(move |bit| (it, bit))) {
