@@ -33,3 +33,10 @@ fn a_learner_that_is_added_again_stays() {
 fn a_run_that_has_just_moved_restarts_after_a_reboot() {
     check(795_004);
 }
+
+/// The simulator emptied a founder's disk while a removed founder still ran on an empty one, and the two founded a
+/// new cell. That is a limit of the design, which docs/replicas.md states.
+#[test]
+fn two_founders_are_never_empty_at_once() {
+    check(618_288_896);
+}

@@ -88,7 +88,10 @@ impl World {
         let members = self.newest_members();
         // A founder knows the founders alone; another of them has to tell it who came later.
         let is_alone = replica <= FOUNDERS && members.voters.range(..=FOUNDERS).count() < 2;
-        if is_alone || !self.can_lose_disk(replica, &members) {
+        // Two founders with empty disks are a new cell to each other, even if one was removed from this one.
+        let is_removed_empty = |id| !members.voters.contains(&id) && self.is_emptied(id);
+        let founds_anew = replica <= FOUNDERS && (1..=FOUNDERS).any(is_removed_empty);
+        if is_alone || founds_anew || !self.can_lose_disk(replica, &members) {
             return;
         }
         if let Some(leader) = self.leader().filter(|leader| *leader != replica)
