@@ -349,3 +349,53 @@ fn a_machine_joins_once_with_a_token_that_names_the_authority() {
         serving.shutdown().await;
     });
 }
+
+#[test]
+fn a_process_may_ask_only_about_itself_and_not_once_it_is_revoked() {
+    use berth_model::view::{CertificateRequest, ReplicaRequest, ShutdownRequest};
+    with_cell(2, |cell| async move {
+        let serving = serve(&cell).await;
+        let servers = [format!("https://{}", serving.address())];
+        let client = |role, id: &str| {
+            Client::with(&servers, Security::Certificate(&cell.identity(role, id))).unwrap()
+        };
+        fn code<T: std::fmt::Debug>(answer: Result<T, ClientError>) -> String {
+            answer.unwrap_err().problem().unwrap().code.clone()
+        }
+        let (admin, none) = (client(Role::Client, "alice"), WriteOptions::NONE);
+        let hosts = admin.hosts(&ListQuery::default()).await.unwrap().items;
+        let (own, other) = (&hosts[0], &hosts[1]);
+        let node = client(Role::Node, &own.id);
+        let certificate = |role, id: &str| CertificateRequest {
+            role,
+            id: id.to_owned(),
+            signing_request: pki::request().unwrap().0,
+        };
+        let renewal = certificate(CertifiedRole::Node, &own.id);
+        node.issue_certificate(&renewal).await.unwrap();
+        for (role, id) in [(CertifiedRole::Node, &other.id), (CertifiedRole::Client, &own.id)] {
+            assert_eq!(code(node.issue_certificate(&certificate(role, id)).await), "forbidden");
+        }
+        let shutdown = ShutdownRequest { reboot: true, policy: None };
+        assert_eq!(code(node.shut_down_host(&other.id, &shutdown, &none).await), "unauthenticated");
+        assert_eq!(code(node.hosts(&ListQuery::default()).await), "unauthenticated");
+        node.shut_down_host(&own.id, &shutdown, &none).await.unwrap();
+        assert!(node.host_drain(&own.name).await.unwrap().since_ms.is_some());
+
+        let third = ReplicaRequest { id: 3, address: "127.0.0.1:1".to_owned() };
+        assert_eq!(
+            code(client(Role::Scheduler, "2").add_replica(&third, &none).await),
+            "forbidden"
+        );
+        assert_eq!(code(node.add_replica(&third, &none).await), "unauthenticated");
+
+        let revocation = RevocationRequest {
+            role: CertifiedRole::Node,
+            id: own.id.clone(),
+            issued_until_ms: None,
+        };
+        admin.revoke_certificates(&revocation).await.unwrap();
+        node.issue_certificate(&renewal).await.unwrap_err();
+        serving.shutdown().await;
+    });
+}

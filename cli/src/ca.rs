@@ -79,7 +79,7 @@ impl RoleName {
     }
 }
 
-fn parse_validity(text: &str) -> Result<u32, String> {
+pub fn parse_validity(text: &str) -> Result<u32, String> {
     let days = crate::verbs::units::parse_days(text)?;
     if days <= ISSUED_DAYS { Ok(days) } else { Err(format!("at most {ISSUED_DAYS} days")) }
 }

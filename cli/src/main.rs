@@ -5,12 +5,14 @@ mod ca;
 mod clock;
 mod config;
 mod daemon;
+mod doctor;
 mod logging;
+mod setup;
 mod up;
 mod verbs;
 
 use anyhow::Result;
-use clap::{Parser, Subcommand};
+use clap::{CommandFactory as _, Parser, Subcommand};
 use logging::LogFormat;
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -32,6 +34,14 @@ struct Arguments {
 
 #[derive(Debug, Subcommand)]
 enum Verb {
+    Init(Box<setup::init::Arguments>),
+    Join(Box<setup::join::Arguments>),
+    Doctor(doctor::Arguments),
+    Context {
+        #[command(subcommand)]
+        verb: setup::context::Verb,
+    },
+    Assets(setup::assets::Arguments),
     Up(up::arguments::UpArguments),
     Down(up::arguments::DownArguments),
     /// Run a replica of a cell's schedulers.
@@ -129,7 +139,6 @@ enum Verb {
         #[command(subcommand)]
         verb: verbs::token::Verb,
     },
-    Join(verbs::join::Arguments),
     #[cfg(feature = "bench")]
     Bench {
         #[command(subcommand)]
@@ -147,6 +156,22 @@ enum Verb {
         #[arg(trailing_var_arg = true, allow_hyphen_values = true, hide = true)]
         arguments: Vec<std::ffi::OsString>,
     },
+    /// Print a completion script for a shell.
+    Completions {
+        shell: clap_complete::Shell,
+    },
+    /// Write the man pages into a directory.
+    #[command(hide = true)]
+    ManPages {
+        directory: PathBuf,
+    },
+    /// Empty this host if it is shutting down; berth-shutdown.service runs it.
+    #[command(hide = true)]
+    ShutdownHook {
+        /// The node's configuration.
+        #[arg(long, value_name = "FILE")]
+        config: PathBuf,
+    },
     /// Print version and build.
     Version,
 }
@@ -162,7 +187,7 @@ enum ConfigVerb {
         #[arg(long, value_name = "KEY=VALUE")]
         set: Vec<String>,
     },
-    /// Print a file with every key, each explained.
+    /// Print a minimal file, with every other key explained in a comment.
     Example {
         #[arg(long, value_enum)]
         role: config::Role,
@@ -271,7 +296,14 @@ fn run(arguments: Arguments) -> Result<()> {
         Verb::Config { verb: ConfigVerb::Example { role } } => verbs::output::text(role.example()),
         Verb::Ca { verb: asked } => verb(start_logging("warn"), ca::run(asked)),
         Verb::Token { verb: token } => verb(start_logging("warn"), verbs::token::run(token)),
-        Verb::Join(arguments) => verb(start_logging("warn"), verbs::join::run(arguments)),
+        Verb::Init(arguments) => verb(start_logging("warn"), setup::init::run(*arguments)),
+        Verb::Join(arguments) => verb(start_logging("warn"), setup::join::run(*arguments)),
+        Verb::Doctor(arguments) => verb(start_logging("warn"), doctor::run(arguments)),
+        Verb::Context { verb } => setup::context::run(verb),
+        Verb::Assets(arguments) => setup::assets::run(&arguments),
+        Verb::ShutdownHook { config } => verb(start_logging("warn"), setup::shutdown::run(&config)),
+        Verb::Completions { shell } => setup::manual::completions(Arguments::command(), shell),
+        Verb::ManPages { directory } => setup::manual::man_pages(Arguments::command(), &directory),
         #[cfg(feature = "bench")]
         Verb::Bench { case } => verb(start_logging("warn"), verbs::bench::run(case)),
         #[cfg(feature = "bench")]
@@ -301,7 +333,7 @@ mod tests {
     /// Flags that many verbs share must not meet a verb's own under one name.
     #[test]
     fn every_verb_can_be_parsed() {
-        <Arguments as clap::CommandFactory>::command().debug_assert();
+        Arguments::command().debug_assert();
     }
 
     /// Lines of the blocks in a document that begin with `berth`, behind a prompt where there are prompts.

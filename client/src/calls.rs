@@ -2,12 +2,12 @@
 
 use crate::options::{ListQuery, WriteOptions, segment};
 use crate::view::{
-    CapacityRequest, CapacityView, CellView, ClusterPolicyView, ClusterRequest, ClusterView,
-    ContainerVmRequest, ContainerVmView, DatastoreChange, DatastoreView, DockerSettings,
-    EndpointPatch, EndpointRequest, EndpointSettings, EndpointView, HostPatch, HostView, ImageView,
-    JoinRequest, JoinedView, ListView, NetworkView, NewTokenView, PolicyRequest, RevocationRequest,
-    RevocationView, RevocationsView, StopRequest, TokenRequest, TokenView, TrialView,
-    WhatIfRequest, WhatIfView,
+    CapacityRequest, CapacityView, CellView, CertificateRequest, CertificateView,
+    ClusterPolicyView, ClusterRequest, ClusterView, ContainerVmRequest, ContainerVmView,
+    DatastoreChange, DatastoreView, DockerSettings, EndpointPatch, EndpointRequest,
+    EndpointSettings, EndpointView, HostPatch, HostView, ImageView, JoinRequest, JoinedView,
+    ListView, NetworkView, NewTokenView, PolicyRequest, RevocationRequest, RevocationView,
+    RevocationsView, StopRequest, TokenRequest, TokenView, TrialView, WhatIfRequest, WhatIfView,
 };
 use crate::{Asked, Client, ClientError};
 use reqwest::Method;
@@ -313,6 +313,14 @@ impl Client {
     /// Has the key of a new machine certified.
     pub async fn join(&self, request: &JoinRequest) -> Result<JoinedView, ClientError> {
         self.ask_once("/v1/join", request).await
+    }
+
+    /// Has a key certified, or renews the certificate that this client shows.
+    pub async fn issue_certificate(
+        &self,
+        request: &CertificateRequest,
+    ) -> Result<CertificateView, ClientError> {
+        self.ask("/v1/certificates", request).await
     }
 
     /// The OpenAPI document of the API.

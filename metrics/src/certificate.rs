@@ -1,16 +1,23 @@
 //! When the certificate of a process expires: `berth_certificate_*`, of schedulers and nodes alike.
 
-use prometheus::{IntGauge, Registry, Result};
+use prometheus::{PullingGauge, Registry, Result};
 
-/// Makes the metric and registers it; fails when the registry has it already. It never changes: a
-/// process reads its certificate once.
+/// Makes the metric and registers it; fails when the registry has it already.
 pub fn register(registry: &Registry, expires_at_ms: u64) -> Result<()> {
-    let expires = IntGauge::new(
+    register_with(registry, move || expires_at_ms)
+}
+
+/// The same for a certificate that may be renewed: `expires_at_ms` is asked at each scrape.
+pub fn register_with(
+    registry: &Registry,
+    expires_at_ms: impl Fn() -> u64 + Send + Sync + 'static,
+) -> Result<()> {
+    let expires = PullingGauge::new(
         "berth_certificate_expires_timestamp_seconds",
         "When the certificate of this process expires, in seconds since 1970. Raise an alarm 30 \
          days before.",
+        Box::new(move || (expires_at_ms() / 1000) as f64),
     )?;
-    expires.set(i64::try_from(expires_at_ms / 1000).unwrap_or(i64::MAX));
     registry.register(Box::new(expires))
 }
 

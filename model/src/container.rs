@@ -232,7 +232,19 @@ pub struct Exit {
 /// The error of [`Exit::lost_with_host`]. Schedulers recognise it, so it never changes.
 const LOST_WITH_HOST: &str = "the VM stopped without an exit status while its node was down";
 
+/// The same for [`Exit::lost_disk`].
+const LOST_DISK: &str = "the VM was stopped because NFS no longer served its open disks";
+
 impl Exit {
+    /// Of a VM that its node ended because an NFS server had dropped the locks on its disks.
+    pub fn lost_disk() -> Exit {
+        Exit { code: 255, oom_killed: false, error: LOST_DISK.to_owned() }
+    }
+
+    pub fn is_lost_disk(&self) -> bool {
+        self.error == LOST_DISK
+    }
+
     /// Of a VM that was gone, with no exit status, when its node started: usually the host has rebooted.
     pub fn lost_with_host() -> Exit {
         Exit { code: 255, oom_killed: false, error: LOST_WITH_HOST.to_owned() }

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-/// Label of hosts whose nodes support devices and volume subpaths; its value is [`crate::volume::KNOWN`].
+/// Label of hosts whose nodes support feature level 4, such as devices and volume subpaths; its value is [`crate::volume::KNOWN`].
 pub const DEVICES_LABEL: &str = "berth.devices";
 
 /// A rule that allows access to devices, and where a device node is created.

@@ -15,6 +15,7 @@ use crate::migration::MigrationCost;
 use crate::stream::bytes;
 use crate::units::{Bytes, Timestamp};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Handover {
@@ -61,6 +62,30 @@ pub enum Handover {
     /// After `Whole`, where the delta is copied: the source is to decide. Answered with `Yours` once it has.
     HasAll,
     Yours,
+    /// Before `Offer`, to a node whose Hello has [`MACHINE_MODEL`].
+    Model(Box<MachineModel>),
+}
+
+/// The feature of nodes that understand [`Handover::Model`].
+pub const MACHINE_MODEL: &str = "machine-model";
+
+/// What a running guest sees of its machine, whichever QEMU is installed by now.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MachineModel {
+    /// Such as `pc-q35-7.2`.
+    pub machine_type: String,
+    /// Feature bits by CPUID leaf, subleaf and register, such as `0x7.0.EBX`.
+    pub cpuid: BTreeMap<String, u64>,
+}
+
+impl MachineModel {
+    /// A CPUID register with features that `other` lacks, and their bits.
+    pub fn missing_in(&self, other: &MachineModel) -> Option<(&str, u64)> {
+        self.cpuid.iter().find_map(|(register, own)| {
+            let missing = own & !other.cpuid.get(register).unwrap_or(&0);
+            (missing != 0).then_some((register.as_str(), missing))
+        })
+    }
 }
 
 /// What a target has to know of a run beside its order.
@@ -134,4 +159,20 @@ pub struct MovedExec {
     pub leg: u64,
     /// A client may come after it.
     pub has_client: bool,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_target_may_have_more_cpu_features_and_not_fewer() {
+        let model = |bits: &[u64]| MachineModel {
+            machine_type: String::new(),
+            cpuid: ["a", "b"].map(str::to_owned).into_iter().zip(bits.iter().copied()).collect(),
+        };
+        assert_eq!(model(&[1, 0]).missing_in(&model(&[3])), None);
+        assert_eq!(model(&[1, 6]).missing_in(&model(&[1, 2])), Some(("b", 4)));
+        assert_eq!(model(&[1, 6]).missing_in(&model(&[1])), Some(("b", 6)));
+    }
 }

@@ -19,6 +19,22 @@ use std::fmt;
 
 /// Label of hosts whose node sends and receives machines. Those with the same value can have each other's.
 pub const MIGRATES_LABEL: &str = "berth.migrates";
+
+/// The version in a machine type such as `pc-q35-7.2`.
+pub fn q35_version(machine_type: &str) -> Option<(u32, u32)> {
+    let (major, minor) = machine_type.strip_prefix("pc-q35-")?.split_once('.')?;
+    Some((major.parse().ok()?, minor.parse().ok()?))
+}
+
+/// Whether two values of [`MIGRATES_LABEL`] differ only in that the target's QEMU is newer.
+pub fn is_upgrade(source: &str, target: &str) -> bool {
+    fn parts(label: &str) -> Option<((u32, u32), &str)> {
+        let label = label.strip_prefix("qemu.")?;
+        let (end, _) = label.match_indices('.').nth(1)?;
+        Some((q35_version(&label[..end])?, &label[end..]))
+    }
+    parts(source).zip(parts(target)).is_some_and(|(from, to)| from.0 < to.0 && from.1 == to.1)
+}
 /// Label of hosts whose node takes disks along that the other host does not reach.
 pub const MIRRORS_LABEL: &str = "berth.mirrors";
 
@@ -88,5 +104,21 @@ impl Copies {
 impl fmt::Display for MigrationNumber {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}-{}", self.incarnation.0, self.count)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_newer_qemu_with_the_same_devices_is_an_upgrade() {
+        let check =
+            |target: &str| is_upgrade("qemu.pc-q35-7.2.kvm.switch", &format!("qemu.{target}"));
+        assert!(check("pc-q35-10.0.kvm.switch"));
+        for other in ["pc-q35-7.1.kvm.switch", "pc-q35-10.0.tcg.switch", "pc-q35-10.0", "x"] {
+            assert!(!check(other), "{other}");
+        }
+        assert_eq!(q35_version("pc-q35-7.2,firmware=/etc/shadow"), None);
     }
 }

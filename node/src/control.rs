@@ -63,12 +63,13 @@ pub struct ControlLink {
     decoder: FrameDecoder,
 }
 
-/// Serves `path`, for processes of this user alone.
+/// Serves `path`, for processes of this user alone. Its directory is made if no other process has done that.
 pub async fn bind(path: &Path) -> Result<UnixListener, ControlError> {
     if UnixStream::connect(path).await.is_ok() {
         return Err(ControlError::Taken(path.to_owned()));
     }
     let failed = |source| ControlError::Bind { path: path.to_owned(), source };
+    path.parent().map_or(Ok(()), fs::create_dir_all).map_err(failed)?;
     match fs::remove_file(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(failed(error)),
         Ok(()) | Err(_) => {}
@@ -181,5 +182,13 @@ mod tests {
             tokio::join!(ControlLink::open(left, &ours), ControlLink::open(right, &newer));
         assert!(matches!(left, Err(ControlError::Hello(_))));
         assert!(matches!(right, Err(ControlError::Hello(_))));
+    }
+
+    #[tokio::test]
+    async fn whoever_starts_first_makes_the_run_directory() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("berth/node/keeper.sock");
+        let _listener = bind(&path).await.unwrap();
+        UnixStream::connect(&path).await.unwrap();
     }
 }

@@ -16,6 +16,7 @@ mod json_file;
 pub mod keeper;
 mod mailbox;
 pub mod metrics_server;
+pub mod mounts;
 pub mod networks;
 pub mod options;
 pub mod output;
@@ -36,7 +37,7 @@ pub mod vm;
 pub mod volumes;
 pub mod witness;
 
-pub use run::{NodeError, run};
+pub use run::{NodeError, run, run_with};
 
 /// Version of berth, as peers and people see it.
 pub const BUILD: &str = env!("CARGO_PKG_VERSION");

@@ -35,6 +35,7 @@ mod replicas;
 mod restore;
 mod revocation;
 mod rolling_upgrade;
+mod setup;
 mod soak;
 mod tidy;
 mod trust;

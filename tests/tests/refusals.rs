@@ -62,7 +62,7 @@ fn what_cannot_be_done_is_refused_by_name_and_leaves_nothing() {
     let outcome = up(elsewhere.path(), "rf2", 17500, &from_environment("BERTH_ASSETS"));
     refused(&outcome, &["port 1750", "--port-base"]);
     let outcome = up(elsewhere.path(), "rf3", 17580, text(elsewhere.path()));
-    refused(&outcome, &["vmlinuz", "cargo xtask"]);
+    refused(&outcome, &["vmlinuz", "berth assets"]);
 
     assert!(!elsewhere.path().join("state").exists(), "a state directory is left");
 

@@ -37,10 +37,22 @@ fn allowed_edges() -> BTreeMap<&'static str, BTreeSet<&'static str>> {
         ("berth-simulate", &["model", "raft", "scheduler", "node", "wire", "metrics"]),
         (
             "berth",
-            &["model", "wire", "metrics", "raft", "scheduler", "node", "api", "client", "simulate"],
+            &[
+                "model",
+                "wire",
+                "metrics",
+                "raft",
+                "scheduler",
+                "node",
+                "api",
+                "client",
+                "simulate",
+                "assets",
+            ],
         ),
         ("berth-fuzz", &[]),
-        ("xtask", &[]),
+        ("berth-assets", &[]),
+        ("xtask", &["assets"]),
     ];
     table.iter().map(|(name, uses)| (*name, uses.iter().copied().collect())).collect()
 }

@@ -4,8 +4,9 @@
 //! by the cell, role and id in its certificate and never by its address or DNS name, for addresses
 //! change and names can be spoofed. Sessions are never resumed, so every connection is verified in
 //! full.
-//! Does not: reload files; a process reads its files once, at its start.
+//! Does not: watch files; a process reads them at its start, and [`Tls::replace_certificate`] renews its own.
 
+mod own;
 mod revoked;
 mod trust;
 mod verifier;
@@ -21,6 +22,7 @@ use rustls::client::Resumption;
 use rustls::crypto::{CryptoProvider, ring};
 use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
+use rustls::sign::CertifiedKey;
 use rustls_pki_types::pem::{self, PemObject};
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use tokio::net::TcpStream;
@@ -30,6 +32,7 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 pub use crate::identity::{Identity, IdentityError, Peer, Role};
 use crate::keepalive;
 use crate::link::{Link, LinkError};
+use own::OwnCertificate;
 pub use revoked::Revoked;
 pub(crate) use revoked::Standing;
 pub use trust::{Pin, Trust};
@@ -82,6 +85,10 @@ pub enum TlsError {
         #[source]
         source: rustls::Error,
     },
+    #[error("the new certificate is of {0}, which is not this process")]
+    OtherIdentity(Identity),
+    #[error(transparent)]
+    Store(#[from] crate::pki::PkiError),
     #[error("{path} cannot serve as an authority")]
     Authority {
         path: PathBuf,
@@ -120,7 +127,7 @@ impl Tls {
         let server_any = material.server_config(&Role::OF_THE_CELL, Clients::Certified);
         let server_any = Arc::new(server_any.map_err(refused)?);
         let client_any = Arc::new(material.client_config(&Role::OF_THE_CELL).map_err(refused)?);
-        let one = |role: Role| Ok(Arc::new(material.client_config(&[role]).map_err(refused)?));
+        let one = |role: Role| material.client_config(&[role]).map(Arc::new).map_err(refused);
         let client_by_role = [
             one(Role::Scheduler)?,
             one(Role::Node)?,
@@ -145,7 +152,7 @@ impl Tls {
 
     /// When it expires, likewise.
     pub fn expires_at_ms(&self) -> u64 {
-        self.inner.material.expires_at_ms
+        self.inner.material.own.expires_at_ms()
     }
 
     /// How many days are left until then, if it is time to renew it.
@@ -272,13 +279,11 @@ impl Tls {
 struct Material {
     identity: Identity,
     issued_at_ms: u64,
-    expires_at_ms: u64,
+    own: Arc<OwnCertificate>,
     revoked: watch::Sender<Arc<Revoked>>,
     authorities_pem: String,
     pin: Pin,
     roots: Arc<RootCertStore>,
-    chain: Vec<CertificateDer<'static>>,
-    key: PrivateKeyDer<'static>,
     provider: Arc<CryptoProvider>,
     client_chain: Arc<dyn ClientCertVerifier>,
 }
@@ -317,16 +322,16 @@ impl Material {
             source,
         };
         client_chain.verify_client_cert(own, &chain[1..], UnixTime::now()).map_err(untrusted)?;
+        let key = CertifiedKey::from_der(chain, key, &provider)
+            .map_err(|source| TlsError::Refused { path: files.certificate.clone(), source })?;
         Ok(Self {
             identity,
             issued_at_ms,
-            expires_at_ms,
+            own: Arc::new(OwnCertificate::new(key, expires_at_ms)),
             revoked: watch::Sender::default(),
             authorities_pem,
             pin,
             roots,
-            chain,
-            key,
             provider,
             client_chain,
         })
@@ -352,7 +357,7 @@ impl Material {
         let mut config = rustls::ServerConfig::builder_with_provider(self.provider.clone())
             .with_protocol_versions(&[&rustls::version::TLS13])?
             .with_client_cert_verifier(self.verifier(allow, clients))
-            .with_single_cert(self.chain.clone(), self.key.clone_key())?;
+            .with_cert_resolver(self.own.clone());
         config.session_storage = Arc::new(NoServerSessionStorage {});
         config.send_tls13_tickets = 0;
         Ok(config)
@@ -363,7 +368,7 @@ impl Material {
             .with_protocol_versions(&[&rustls::version::TLS13])?
             .dangerous()
             .with_custom_certificate_verifier(self.verifier(allow, Clients::Certified))
-            .with_client_auth_cert(self.chain.clone(), self.key.clone_key())?;
+            .with_client_cert_resolver(self.own.clone());
         config.resumption = Resumption::disabled();
         Ok(config)
     }

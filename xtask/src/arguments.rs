@@ -28,6 +28,10 @@ commands:
                            Testcontainers against an endpoint that is up, which loses its containers;
                            `suites --help` has the rest
   suites --data DIR        run the outside data sets in DIR (docs/data-sets.md); needs no endpoint
+  package [--dev]          build the Debian package and the tarball; print where. --dev packs the
+                           development build, which is slower and takes a third of the time to build
+  lab [--dev]              install that package on a Debian 13 VM with systemd, NFS, a watchdog and
+                           nested KVM, and test it there; needs root
   images                   make the images busybox, hello-world, debian, redis, nginx, postgres,
                            python, openjdk, fio; print where
   assets [--refresh]       prepare the guest's kernel and initramfs; print where
@@ -54,6 +58,8 @@ pub enum Command {
     Env { install: bool },
     Assets { install: bool, refresh: bool },
     Images { install: bool },
+    Package { install: bool, dev: bool },
+    Lab { install: bool, dev: bool },
 }
 
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -100,6 +106,10 @@ impl Command {
             Some("images") => {
                 flags(rest, &[NO_INSTALL]).map(|on| Command::Images { install: !on[0] })
             }
+            Some("package") => flags(rest, &[NO_INSTALL, "--dev"])
+                .map(|on| Command::Package { install: !on[0], dev: on[1] }),
+            Some("lab") => flags(rest, &[NO_INSTALL, "--dev"])
+                .map(|on| Command::Lab { install: !on[0], dev: on[1] }),
             Some("env") => flags(rest, &[NO_INSTALL]).map(|on| Command::Env { install: !on[0] }),
             Some("assets") => flags(rest, &[NO_INSTALL, "--refresh"])
                 .map(|on| Command::Assets { install: !on[0], refresh: on[1] }),

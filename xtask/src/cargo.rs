@@ -27,7 +27,7 @@ const BUILT_GIB: u64 = 6;
 
 pub struct Workspace {
     pub root: PathBuf,
-    target: PathBuf,
+    pub target: PathBuf,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -96,7 +96,24 @@ impl Workspace {
 
     /// Builds the binary and returns the file.
     pub fn build_berth(&self, profile: Profile) -> Result<PathBuf> {
-        succeed(self.cargo(["build", "--package=berth"]).args(profile.flags()))?;
+        match profile {
+            // Else its build script would build the agent once more.
+            Profile::Release => self.build_berth_with_agent(profile),
+            Profile::Minimal | Profile::Dev => {
+                self.finish_berth(self.cargo(["build", "--package=berth"]), profile)
+            }
+        }
+    }
+
+    /// As [`Workspace::build_berth`], with the guest agent in it whatever the profile.
+    pub fn build_berth_with_agent(&self, profile: Profile) -> Result<PathBuf> {
+        let mut cargo = self.cargo(["build", "--package=berth"]);
+        cargo.env("BERTH_AGENT", self.build_guest()?);
+        self.finish_berth(cargo, profile)
+    }
+
+    fn finish_berth(&self, mut cargo: Command, profile: Profile) -> Result<PathBuf> {
+        succeed(cargo.args(profile.flags()))?;
         let folder = if profile == Profile::Release { "release" } else { "debug" };
         Ok(self.target.join(folder).join("berth"))
     }

@@ -3,23 +3,18 @@
 //! It installs what is missing on the machine, unpacks the guest's kernel, builds the guest agent and
 //! its initramfs, makes real images to try and test with, and runs everything that must pass.
 //! Progress goes to standard error; only an answer that a script may want goes to standard output.
-//! It knows none of berth's own crates, so that it is quick to build and works while they do not.
+//! Of berth's own crates it uses only `berth-assets`, so that it is quick to build and works while they do not.
 
 #![allow(clippy::print_stdout, reason = "a command line program answers on standard output")]
 
 mod arguments;
 mod assets;
 mod bench_etcd;
-mod cache;
 mod cargo;
 mod compose;
-mod elf;
 mod images;
-mod initramfs;
-mod kernel;
-mod kernel_modules;
-mod packages;
-mod process;
+mod lab;
+mod package;
 mod python;
 mod release;
 mod seaweedfs;
@@ -32,6 +27,7 @@ mod up;
 use std::process::ExitCode;
 
 use anyhow::Result;
+use berth_assets::{cache, packages, process};
 
 use crate::arguments::{Command, USAGE};
 use crate::cache::Cache;
@@ -68,6 +64,10 @@ fn run(command: Command) -> Result<()> {
                 assets::prepare(&mut Steps::new(), &workspace, &Cache::open()?, &apt, refresh)?;
             println!("{}", directory.display());
         }
+        Command::Package { install, dev } => {
+            package::build(install, dev)?.iter().for_each(|file| println!("{}", file.display()));
+        }
+        Command::Lab { install, dev } => lab::run(install, dev)?,
         Command::Images { install } => {
             let apt = Apt::new(install);
             apt.ensure(&tools::to_make_images())?;

@@ -1,9 +1,9 @@
 //! Steps with names and durations, told as they run and once more as a table.
 
-use std::io::IsTerminal;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
+pub use berth_assets::say;
 
 /// The steps taken so far, in order.
 pub struct Steps {
@@ -65,15 +65,6 @@ impl Steps {
             text += &format!("{:width$}  {:>9}{mark}\n", taken.name, seconds(taken.took));
         }
         text + &format!("{:width$}  {:>9}\n", "total", seconds(self.began.elapsed()))
-    }
-}
-
-/// A line about progress, set apart from the output of the programs that run in between.
-pub fn say(text: &str) {
-    if std::io::stderr().is_terminal() {
-        eprintln!("\x1b[1m== {text}\x1b[0m");
-    } else {
-        eprintln!("== {text}");
     }
 }
 

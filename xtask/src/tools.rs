@@ -2,13 +2,7 @@
 //! the reason why. What is decided by is the program, not the package: a machine may have it from
 //! elsewhere.
 
-/// A program that must be on the search path.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Tool {
-    pub program: &'static str,
-    pub package: &'static str,
-    pub why: &'static str,
-}
+use crate::packages::{QEMU, Tool};
 
 /// What `berth up` needs.
 pub fn to_run() -> Vec<Tool> {
@@ -76,8 +70,20 @@ pub fn to_run_suites() -> Vec<Tool> {
     tools
 }
 
-/// Must be installed by itself and first, see [`crate::packages::Apt::ensure`].
-pub const QEMU: &str = "qemu-system-x86_64";
+/// What `cargo xtask lab` needs.
+pub fn to_run_lab() -> Vec<Tool> {
+    [to_run(), to_make_images(), to_package()].concat()
+}
+
+/// What `cargo xtask package` needs.
+pub fn to_package() -> Vec<Tool> {
+    let own = [
+        tool("dpkg-deb", "dpkg", "builds the package"),
+        tool("strip", "binutils", "removes debug information"),
+        tool("gzip", "gzip", "compresses man pages"),
+    ];
+    [to_make_assets(), to_build_release(), own.to_vec()].concat()
+}
 
 fn tool(program: &'static str, package: &'static str, why: &'static str) -> Tool {
     Tool { program, package, why }

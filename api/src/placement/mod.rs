@@ -36,6 +36,7 @@ mod migrations;
 mod networks;
 mod nfs;
 mod operation;
+mod own;
 mod page;
 mod parameter;
 #[cfg(test)]
@@ -211,7 +212,9 @@ pub async fn serve(
     .on_connect(middleware::note_client);
     let bind = |source| ServeError::Bind { address, source };
     let server = if options.listener.tls {
-        let config = tls.server_config_asking(&access::ROLES).map_err(ServeError::Tls)?;
+        let config = tls
+            .server_config_asking(&[access::ROLES, own::ROLES].concat())
+            .map_err(ServeError::Tls)?;
         server.bind_rustls_0_23(address, (*config).clone()).map_err(bind)?
     } else {
         server.bind(address).map_err(bind)?

@@ -13,12 +13,12 @@ use actix_web::test::TestRequest;
 use berth_fuzz::Fuzz;
 use berth_model::token::JoinToken;
 use berth_model::view::{
-    AvailabilityPatch, CapacityRequest, ClusterRequest, ContainerNetworkRequest,
-    ContainerVmRequest, DatastoreChange, DockerSettings, DrainRequest, EndpointPatch,
-    EndpointRequest, EndpointSettings, ExtendRequest, HostPatch, JoinRequest, MigrationRequest,
-    PlacementRequest, PolicyRequest, ReplicaRequest, RevocationRequest, RulePut, RuleRequest,
-    ShutdownRequest, StopRequest, TokenRequest, VolumeAdoption, VolumeChange, VolumeJobRequest,
-    VolumeScheduleRequest, VolumeStoreRequest, WhatIfRequest,
+    AvailabilityPatch, CapacityRequest, CertificateRequest, ClusterRequest,
+    ContainerNetworkRequest, ContainerVmRequest, DatastoreChange, DockerSettings, DrainRequest,
+    EndpointPatch, EndpointRequest, EndpointSettings, ExtendRequest, HostPatch, JoinRequest,
+    MigrationRequest, PlacementRequest, PolicyRequest, ReplicaRequest, RevocationRequest, RulePut,
+    RuleRequest, ShutdownRequest, StopRequest, TokenRequest, VolumeAdoption, VolumeChange,
+    VolumeJobRequest, VolumeScheduleRequest, VolumeStoreRequest, WhatIfRequest,
 };
 use berth_model::{CellId, Credential, Incarnation, Revision};
 use berth_scheduler::Fleet;
@@ -32,7 +32,7 @@ fn read<T: DeserializeOwned>(body: &[u8]) -> Result<(), String> {
 }
 
 /// Operations by id, and the type of each one's body.
-const READERS: [(&str, Reader); 31] = [
+const READERS: [(&str, Reader); 32] = [
     ("askCapacity", read::<CapacityRequest>),
     ("createCluster", read::<ClusterRequest>),
     ("createContainerVm", read::<ContainerVmRequest>),
@@ -51,6 +51,7 @@ const READERS: [(&str, Reader); 31] = [
     ("createToken", read::<TokenRequest>),
     ("revokeCertificates", read::<RevocationRequest>),
     ("join", read::<JoinRequest>),
+    ("issueCertificate", read::<CertificateRequest>),
     ("addReplica", read::<ReplicaRequest>),
     ("replaceReplica", read::<ReplicaRequest>),
     ("patchDatastore", read::<DatastoreChange>),

@@ -116,6 +116,7 @@ async fn list(call: Call) -> Result<HttpResponse, Problem> {
 
 async fn add(call: Call) -> Result<HttpResponse, Problem> {
     let (id, address) = newcomer(&call)?;
+    super::own::require(&call, berth_wire::tls::Role::Scheduler, &id.to_string())?;
     change(&call, Change::Add { id, address }).await
 }
 

@@ -91,7 +91,7 @@ async fn revoke(call: Call) -> Result<HttpResponse, Problem> {
 }
 
 /// Who could not have a certificate was misspelt, and the one who was meant would still be let in.
-fn check(role: CertifiedRole, id: &str, fleet: &Fleet) -> Result<(), Problem> {
+pub(super) fn check(role: CertifiedRole, id: &str, fleet: &Fleet) -> Result<(), Problem> {
     let wrong = |detail: &str| Err(Problem::new(Kind::Contradiction, detail).at("id"));
     match role {
         CertifiedRole::Endpoint if fleet.endpoint_named(id).is_none() => {
@@ -114,7 +114,7 @@ fn check(role: CertifiedRole, id: &str, fleet: &Fleet) -> Result<(), Problem> {
     }
 }
 
-const fn certified(role: CertifiedRole) -> Role {
+pub(super) const fn certified(role: CertifiedRole) -> Role {
     match role {
         CertifiedRole::Scheduler => Role::Scheduler,
         CertifiedRole::Node => Role::Node,

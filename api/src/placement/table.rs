@@ -10,8 +10,8 @@ use super::schema::{self, Node};
 use super::{
     Api, availability, backup, capacity, cell, clusters, container_networks, container_vms,
     datastores, endpoints, events, health, hosts, images, incidents, join, migrations, networks,
-    placements, policies, replicas, revocations, rules, tokens, volume_schedules, volume_stores,
-    volumes, what_if,
+    own, placements, policies, replicas, revocations, rules, tokens, volume_schedules,
+    volume_stores, volumes, what_if,
 };
 use crate::access::{self, Caller, Claim, Connection, Need};
 use actix_web::http::Method;
@@ -176,19 +176,26 @@ async fn answer(
     payload: web::Payload,
     api: web::Data<Api>,
 ) -> Result<HttpResponse, Problem> {
-    let caller = admit(route.operation.needs, &request, &api).await?;
+    let caller = admit(route.operation, &request, &api).await?;
     let call = Call::read(&route, api, caller, request, payload).await?;
     (route.operation.handler)(call).await
 }
 
 /// Who asks, if they may. Before anything else of the request is looked at.
-async fn admit(need: Need, request: &HttpRequest, api: &Api) -> Result<Caller, Problem> {
+async fn admit(operation: &Operation, request: &HttpRequest, api: &Api) -> Result<Caller, Problem> {
+    let need = operation.needs;
     if need == Need::Nothing {
         return Ok(Caller::nobody());
     }
     // What could not be told of a connection is not its client's gain.
     let connection = request.conn_data::<Connection>().unwrap_or(&Connection::Anonymous);
     let header = |name: &str| request.headers().get(name).map(|value| value.to_str().unwrap_or(""));
+    if let Connection::Certified(peer) = connection
+        && own::ROLES.contains(&peer.identity.role)
+        && header("authorization").is_none()
+    {
+        return own::admit(operation.id, peer, request, api).await;
+    }
     let claim = Claim::read(connection, header)?;
     let caller = access::identify(&api.scheduler, claim, wanted(request)).await?;
     caller.may(need)?;

@@ -10,6 +10,7 @@
 mod coercion;
 pub mod keeper;
 pub mod listener;
+pub mod names;
 pub mod node;
 pub mod scheduler;
 pub mod switch;
@@ -62,7 +63,7 @@ impl Role {
         }
     }
 
-    /// A configuration with every key, each explained.
+    /// A minimal configuration, with every optional key in a comment.
     pub const fn example(self) -> &'static str {
         match self {
             Role::Scheduler => include_str!("examples/scheduler.toml"),
@@ -106,8 +107,23 @@ pub fn load<C: Configuration>(file: &Path, overrides: &[String]) -> Result<C, Co
     load_from::<C>(file, environment, overrides)
 }
 
+/// Reads the text that is to be stored in `file`.
+pub fn parse<C: Configuration>(file: &Path, text: &str) -> Result<C, ConfigError> {
+    read_from(file, config::File::from_str(text, config::FileFormat::Toml), HashMap::new(), &[])
+}
+
 fn load_from<C: Configuration>(
     file: &Path,
+    environment: HashMap<String, String>,
+    overrides: &[String],
+) -> Result<C, ConfigError> {
+    let source = config::File::from(file).format(config::FileFormat::Toml).required(true);
+    read_from(file, source, environment, overrides)
+}
+
+fn read_from<C: Configuration>(
+    file: &Path,
+    source: impl config::Source + Send + Sync + 'static,
     environment: HashMap<String, String>,
     overrides: &[String],
 ) -> Result<C, ConfigError> {
@@ -118,21 +134,20 @@ fn load_from<C: Configuration>(
     };
     let environment: HashMap<String, String> =
         environment.into_iter().filter(|(name, _)| name.starts_with(ENVIRONMENT_PREFIX)).collect();
-    let mut builder = config::Config::builder()
-        .add_source(config::File::from(file).format(config::FileFormat::Toml).required(true))
-        .add_source(
-            config::Environment::with_prefix("BERTH")
-                .prefix_separator("__")
-                .separator("__")
-                .source(Some(environment)),
-        );
+    let mut builder = config::Config::builder().add_source(source).add_source(
+        config::Environment::with_prefix("BERTH")
+            .prefix_separator("__")
+            .separator("__")
+            .source(Some(environment)),
+    );
     for text in overrides {
         let (key, value) =
             text.split_once('=').ok_or_else(|| ConfigError::Override(text.clone()))?;
         builder = builder.set_override(key, value).map_err(unreadable)?;
     }
-    let merged = builder.build().map_err(unreadable)?;
+    let mut merged = builder.build().map_err(unreadable)?;
     let invalid = |reason| ConfigError::Invalid { path: file.to_owned(), reason };
+    names::resolve(C::ROLE, &mut merged.cache).map_err(invalid)?;
     coercion::check::<C>(&merged.cache).map_err(invalid)?;
     let read: C = merged.try_deserialize().map_err(unreadable)?;
     read.validate().map_err(invalid)?;

@@ -36,6 +36,9 @@ pub struct SchedulerConfig {
     /// Lets machines join through this scheduler.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub join: Option<JoinSection>,
+    /// Where a scheduler without the authority renews its certificate.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub renewal: Option<RenewalSection>,
     /// Made when the cell is first set up; afterwards the fleet rules and this is ignored.
     pub clusters: Vec<ClusterSection>,
 }
@@ -247,6 +250,13 @@ pub struct JoinSection {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+pub struct RenewalSection {
+    /// `https://host:port`.
+    pub api: Vec<String>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct ClusterSection {
     pub name: String,
     #[serde(default = "strategy")]
@@ -367,6 +377,10 @@ impl Configuration for SchedulerConfig {
         self.api.listener("api")?;
         self.docker.listener().listener("docker")?;
         self.planning.validate()?;
+        let mut urls = self.renewal.iter().flat_map(|renewal| &renewal.api);
+        if let Some(url) = urls.find(|url| !url.starts_with("https://")) {
+            return Err(format!("renewal.api: `{url}` must have the form https://host:port"));
+        }
         if let Some((host, _)) = self.fence.iter().find(|(_, words)| words.is_empty()) {
             return Err(format!("fence.{host} is empty; name a program, then its arguments"));
         }

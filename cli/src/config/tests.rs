@@ -21,13 +21,24 @@ fn read<C: Configuration>(
         .map_err(|error| format!("{:#}", anyhow::Error::from(error)))
 }
 
+/// The example with its optional keys.
+fn full(role: Role) -> String {
+    fn line(line: &str) -> &str {
+        line.strip_prefix('#').filter(|rest| !rest.starts_with(' ')).unwrap_or(line)
+    }
+    role.example().lines().flat_map(|text| [line(text), "\n"]).collect()
+}
+
 fn scheduler(environment: &[(&str, &str)], overrides: &[&str]) -> Result<SchedulerConfig, String> {
-    read(Role::Scheduler.example(), environment, overrides)
+    let peers = "peers = { 2 = \"192.0.2.2:7121\", 3 = \"192.0.2.3:7121\", ";
+    read(&full(Role::Scheduler).replace("peers = { ", peers), environment, overrides)
 }
 
 #[test]
-fn every_example_is_valid() {
+fn every_example_is_valid_as_printed_and_names_nothing_outside_the_machine() {
     for role in [Role::Scheduler, Role::Node, Role::Keeper, Role::Switch] {
+        let mut live = role.example().lines().filter(|line| !line.starts_with('#'));
+        assert_eq!(live.find(|line| line.contains("192.0.2.") || line.contains("example")), None);
         let example = file(role.example());
         role.check(example.path(), &[]).unwrap_or_else(|error| {
             panic!("{role}: {:#}", anyhow::Error::from(error));
@@ -49,7 +60,7 @@ fn every_key_stands_in_its_example() {
         }
     }
     fn check<C: Configuration + serde::Serialize>() {
-        let text = C::ROLE.example();
+        let text = &full(C::ROLE);
         let (mut documented, mut known) = Default::default();
         keys("", &text.parse::<toml::Table>().unwrap().into(), &mut documented);
         let parsed: C = read(text, &[], &[]).unwrap();
@@ -67,7 +78,7 @@ fn what_is_written_is_read_back() {
     let read_first = scheduler(&[], &[]).unwrap();
     let written = toml::to_string(&read_first).unwrap();
     assert_eq!(read::<SchedulerConfig>(&written, &[], &[]).unwrap(), read_first);
-    let node: NodeConfig = read(Role::Node.example(), &[], &[]).unwrap();
+    let node: NodeConfig = read(&full(Role::Node), &[], &[]).unwrap();
     let written = toml::to_string(&node).unwrap();
     assert_eq!(read::<NodeConfig>(&written, &[], &[]).unwrap(), node);
 }
@@ -111,7 +122,7 @@ fn plain_text_stays_on_loopback() {
         assert!(error.contains("loopback only"), "{error}");
         scheduler(&[], &[&listen, &format!("{key}.tls=true")]).unwrap();
     }
-    let implied = Role::Scheduler.example().replace("tls = false\n", "");
+    let implied = Role::Scheduler.example().to_owned();
     let config: SchedulerConfig = read(&implied, &[], &["api.listen=[::]:80"]).unwrap();
     assert!(config.api.listener("api").unwrap().tls);
     assert!(!config.docker.listener().listener("docker").unwrap().tls);
@@ -144,4 +155,22 @@ fn what_a_role_itself_refuses_is_refused_here() {
 fn a_missing_file_is_named() {
     let error = load::<SwitchConfig>(Path::new("/no/such/file.toml"), &[]).unwrap_err();
     assert!(error.to_string().contains("/no/such/file.toml"), "{error}");
+}
+
+#[test]
+fn a_host_name_stands_wherever_an_address_does() {
+    let named = |role: Role| {
+        full(role).replace("127.0.0.1:", "localhost:").replace("198.51.100.7", "localhost")
+    };
+    let (text, same) = (named(Role::Scheduler), full(Role::Scheduler));
+    assert_eq!(read::<SchedulerConfig>(&text, &[], &[]), read(&same, &[], &[]));
+    let (text, same) = (named(Role::Switch), full(Role::Switch));
+    assert_eq!(read::<SwitchConfig>(&text, &[], &[]), read(&same, &[], &[]));
+    let node: NodeConfig =
+        read(&named(Role::Node), &[], &["stream_advertise=localhost:9"]).unwrap();
+    assert_eq!(node.schedulers[&1].to_string(), "127.0.0.1:7131");
+    assert_eq!(node.stream_advertise.unwrap(), "127.0.0.1:9");
+    assert!(node.closed.contains(&"127.0.0.1".to_owned()), "{:?}", node.closed);
+    let error = scheduler(&[], &["api.listen=localhost"]).unwrap_err();
+    assert!(error.contains("api.listen") && error.contains("HOST:PORT"), "{error}");
 }

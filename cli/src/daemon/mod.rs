@@ -3,6 +3,7 @@
 
 pub mod keeper;
 pub mod node;
+pub mod renewal;
 pub mod scheduler;
 pub mod switch;
 

@@ -1,14 +1,20 @@
 //! `berth node`: the agent of a host. At its end the container VMs go on.
 
+use super::renewal::{self, Issuer};
 use super::{Arguments, EndSignal, raise_open_files};
 use crate::config::{self, NodeConfig};
 use anyhow::{Context, Result};
+use berth_wire::tls::Tls;
 
 pub async fn run(arguments: Arguments) -> Result<()> {
     let mut end = EndSignal::listen()?;
     raise_open_files();
     let config: NodeConfig = config::load(&arguments.config, &arguments.set)?;
-    berth_node::run(config, async move { end.received().await })
+    let (settings, files) = (config.clone().validate()?, config.tls.files());
+    let tls = Tls::load(&files).context("cannot use the certificate")?;
+    let issuer = async move || Issuer::Schedulers(renewal::schedulers_of_node(&config));
+    actix_rt::spawn(renewal::keep_renewed(tls.clone(), files, issuer));
+    berth_node::run_with(settings, tls, async move { end.received().await })
         .await
         .context("the node cannot go on")
 }

@@ -1,6 +1,6 @@
 //! `berth scheduler`: a replica, its nodes listener and its two HTTP APIs.
 
-use super::{Arguments, EndSignal, raise_open_files};
+use super::{Arguments, EndSignal, raise_open_files, renewal};
 use crate::config::scheduler::BackupSection;
 use crate::config::{self, SchedulerConfig};
 use anyhow::{Context, Result};
@@ -25,6 +25,12 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     let scheduler = berth_scheduler::start(options(&config)?, tls.clone(), &registry)
         .await
         .context("cannot start the scheduler")?;
+    let (own, group) = (config.clone(), scheduler.clone());
+    let issuer = async move || {
+        let peers = group.group().await.members.addresses;
+        renewal::issuer_of_scheduler(&own, peers.values().map(std::net::SocketAddr::ip))
+    };
+    actix_rt::spawn(renewal::keep_renewed(tls.clone(), config.tls.files(), issuer));
     let api = berth_api::placement::serve(
         berth_api::placement::Options {
             authority: config.join.as_ref().map(|join| join.authority.clone()),

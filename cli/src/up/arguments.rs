@@ -12,9 +12,12 @@ use std::path::PathBuf;
 /// Start a whole cell on this machine: schedulers, hosts, a Docker endpoint.
 #[derive(Clone, Debug, clap::Args)]
 pub struct UpArguments {
-    /// Directory of vmlinuz, initramfs.img and assets.json; `cargo xtask up` makes and passes it.
+    /// Directory of vmlinuz, initramfs.img and assets.json [default: made in ~/.cache/berth/guest].
     #[arg(long, value_name = "DIR", env = "BERTH_ASSETS")]
     pub assets: Option<PathBuf>,
+    /// As root, run QEMU also where it cannot be fully confined, as in a container.
+    #[arg(long)]
+    pub allow_unconfined: bool,
     /// Keeps all state of the cell [default: $XDG_STATE_HOME/berth or ~/.local/state/berth].
     #[arg(long, value_name = "DIR")]
     pub state: Option<PathBuf>,
@@ -204,17 +207,14 @@ impl UpArguments {
         self.hypervisor == Hypervisor::Simulated
     }
 
-    /// The assets directory, absolute. Simulated hosts use none and get the state directory.
+    /// The assets directory, absolute; made if none is named. Simulated hosts use none.
     pub fn assets(&self) -> Result<PathBuf> {
         match &self.assets {
             Some(assets) => assets
                 .canonicalize()
                 .with_context(|| format!("--assets {} is not there", assets.display())),
             None if self.simulated() => Ok(PathBuf::from("/nonexistent")),
-            None => bail!(
-                "--assets is missing: `cargo xtask up` makes the guest kernel and initramfs and \
-                 passes their directory"
-            ),
+            None => crate::setup::assets::for_up(),
         }
     }
 }

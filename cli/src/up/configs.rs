@@ -41,6 +41,7 @@ pub struct Choices {
     pub uplinks: Vec<Uplink>,
     pub vxlan: Option<u16>,
     pub ports_at_hosts: bool,
+    pub allow_unconfined: bool,
 }
 
 /// Name of the endpoint that every replica serves.
@@ -126,6 +127,7 @@ fn scheduler(
         planning: Default::default(),
         backup: None,
         join: None,
+        renewal: None,
         clusters: choices.clusters.iter().map(|name| cluster(name)).collect(),
     })
 }
@@ -188,6 +190,8 @@ fn node(state: &Path, cell: &CellFile, process: &Process, choices: &Choices) -> 
         closed: Vec::new(),
         network_driver: network_driver(&choices.network_drivers, host.number),
         cgroup_parent: "/".into(),
+        allow_unconfined: choices.allow_unconfined,
+        api: Vec::new(),
         // All hosts are this machine, need each template only once, and share its memory.
         clones: CloneOptions {
             enabled: true,

@@ -34,7 +34,7 @@ mod signals;
 pub mod state;
 mod subnet;
 mod summary;
-mod tools;
+pub mod tools;
 mod uplinks;
 
 use crate::clock;
@@ -100,6 +100,7 @@ pub async fn up(arguments: UpArguments, log_format: LogFormat) -> Result<()> {
 /// A cell on its way up.
 struct Run {
     state: PathBuf,
+    assets: PathBuf,
     identity: Identity,
     cell: CellFile,
     resolver: Resolver,
@@ -121,8 +122,9 @@ fn prepare(
     progress.begin("tools");
     let simulated = arguments.simulated();
     tools::require(simulated)?;
+    let assets = arguments.assets()?;
     if !simulated {
-        tools::require_assets(&arguments.assets()?)?;
+        tools::require_assets(&assets)?;
     }
     progress.done(if simulated { "hypervisor is simulated" } else { "all there" });
 
@@ -171,7 +173,17 @@ fn prepare(
         progress.note(format!("{adopted} of its processes run already and are adopted"));
     }
     let state = state.to_owned();
-    Ok(Run { state, identity, cell, resolver, machine, members, adopted, network_was_there })
+    Ok(Run {
+        state,
+        assets,
+        identity,
+        cell,
+        resolver,
+        machine,
+        members,
+        adopted,
+        network_was_there,
+    })
 }
 
 /// The subnet of before if it is still there, else a free one.
@@ -272,7 +284,7 @@ async fn start(run: &mut Run, arguments: &UpArguments, progress: &mut Progress) 
     let share = machine::share(arguments.hosts, arguments.host_cpus, arguments.host_memory_mib)?;
     let choices = configs::Choices {
         clusters: arguments.clusters(),
-        assets: arguments.assets()?,
+        assets: run.assets.clone(),
         hypervisor: arguments.hypervisor.into(),
         accelerator: arguments.accelerator.into(),
         spares: arguments.spares.into(),
@@ -283,6 +295,7 @@ async fn start(run: &mut Run, arguments: &UpArguments, progress: &mut Progress) 
         uplinks: arguments.uplinks.clone(),
         vxlan: arguments.vxlan,
         ports_at_hosts: arguments.ports_at_hosts,
+        allow_unconfined: arguments.allow_unconfined,
     };
     configs::write(&state, &run.cell, &choices)?;
     run.resolver.write(&state)?;

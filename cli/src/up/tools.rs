@@ -4,11 +4,12 @@ use anyhow::{Result, bail};
 use std::path::{Path, PathBuf};
 
 /// Program and the Debian package that has it.
-const PROGRAMS: [(&str, &str); 4] = [
+pub const PROGRAMS: [(&str, &str); 5] = [
     ("qemu-system-x86_64", "qemu-system-x86"),
     ("qemu-img", "qemu-utils"),
     ("qemu-storage-daemon", "qemu-system-common"),
     ("mkfs.ext4", "e2fsprogs"),
+    ("debugfs", "e2fsprogs"),
 ];
 
 /// What hosts with namespaces need beside those.
@@ -21,20 +22,19 @@ const SYSTEM_FOLDERS: [&str; 2] = ["/usr/sbin", "/sbin"];
 
 /// Fails if a program is missing, naming all of them.
 pub fn require(simulated: bool) -> Result<()> {
-    let programs: &[_] = if simulated { &[] } else { &PROGRAMS };
-    let missing: Vec<String> = programs
-        .iter()
-        .filter(|(program, _)| find(program).is_none())
-        .map(|(program, package)| format!("{program} (package {package})"))
-        .collect();
-    if !missing.is_empty() {
-        bail!(
-            "missing on this machine: {}; `cargo xtask up` installs what is missing, or install \
-             the packages yourself",
-            missing.join(", ")
-        );
+    match missing(if simulated { &[] } else { &PROGRAMS }) {
+        Some((programs, command)) => bail!("missing on this machine: {programs}; {command}"),
+        None => Ok(()),
     }
-    Ok(())
+}
+
+/// Those of these programs that are missing, and how to install them.
+pub fn missing(programs: &[(&str, &str)]) -> Option<(String, String)> {
+    let missing = programs.iter().copied().filter(|(program, _)| find(program).is_none());
+    let (programs, mut packages): (Vec<&str>, Vec<&str>) = missing.unzip();
+    packages.dedup();
+    let command = format!("on Debian, run `apt install {}`", packages.join(" "));
+    (!programs.is_empty()).then(|| (programs.join(", "), command))
 }
 
 /// PATH and the system folders: what a node needs to find its tools.
@@ -63,11 +63,7 @@ pub fn require_assets(assets: &Path) -> Result<()> {
         if std::fs::metadata(&file).is_ok_and(|found| found.is_file() && found.len() > 0) {
             continue;
         }
-        bail!(
-            "{} is missing or empty; `cargo xtask up` makes the guest kernel and initramfs and passes \
-                 their directory as --assets",
-            file.display()
-        );
+        bail!("{} is missing or empty; `berth assets` makes such a directory", file.display());
     }
     Ok(())
 }

@@ -8,7 +8,6 @@ use anyhow::{Context, Result};
 use berth_client::WriteOptions;
 use berth_client::view::{AvailabilityPatch, AvailabilityView};
 use berth_model::availability::{BalancingGoal, BalancingMode, IsolationResponse, ShutdownPolicy};
-use std::net::SocketAddr;
 
 /// Show and change how a cluster meets the loss of hosts, and how it moves what runs.
 #[derive(Clone, Debug, clap::Subcommand)]
@@ -106,10 +105,7 @@ const NONE: &str = "none";
 const UNLIMITED: &str = "unlimited";
 
 fn parse_addresses(text: &str) -> Result<Addresses, String> {
-    let one = |text: &str| match text.parse::<SocketAddr>() {
-        Ok(address) => Ok(address.to_string()),
-        Err(_) => Err(format!("`{text}` is no address with a port; write it as 192.0.2.1:22")),
-    };
+    let one = |text: &str| crate::config::names::address(text).map(|address| address.to_string());
     text.split(',').filter(|_| text != NONE).map(one).collect::<Result<_, _>>().map(Addresses)
 }
 

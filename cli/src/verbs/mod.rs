@@ -14,7 +14,6 @@ pub mod explain;
 pub mod get;
 pub mod ha;
 pub mod incident;
-pub mod join;
 pub mod mobility;
 pub mod network;
 pub mod operate;

@@ -55,6 +55,7 @@ pub struct New {
     #[arg(value_name = "NEW")]
     id: u64,
     /// Its raft.listen, as the others reach it.
+    #[arg(value_parser = crate::config::names::address)]
     address: SocketAddr,
 }
 

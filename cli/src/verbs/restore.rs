@@ -24,7 +24,7 @@ pub struct RestoreArguments {
     replica: u64,
     /// Where other schedulers will reach it: `raft.listen` of its configuration, or the address in
     /// front of that.
-    #[arg(long, value_name = "ADDRESS:PORT")]
+    #[arg(long, value_name = "ADDRESS:PORT", value_parser = crate::config::names::address)]
     address: SocketAddr,
 }
 

@@ -76,7 +76,7 @@ enum Process {
 }
 
 /// Whoever adds machines does so now.
-const JOIN_SECONDS: u64 = 3600;
+pub const JOIN_SECONDS: u64 = 3600;
 
 impl Create {
     fn request(&self) -> Result<TokenRequest> {
@@ -126,6 +126,12 @@ pub async fn run(verb: Verb) -> Result<()> {
             let request = create.request()?;
             let answer = create.connection.client()?.create_token(&request).await;
             let made = told(answer).context("the token was not created")?;
+            if let Some(process) = create.join.filter(|_| create.host.is_none()) {
+                let role = if process == Process::Scheduler { " --scheduler" } else { "" };
+                crate::up::progress::line(&format!(
+                    "on the new machine, run: berth join SCHEDULER:7101{role} --token TOKEN"
+                ));
+            }
             match create.connection.output {
                 // Alone, so that it can go straight into a file.
                 Format::Table => output::line(&made.secret),

@@ -13,9 +13,11 @@
 
 use super::IsolationResponse;
 use crate::container::ContainerSpec;
+use crate::notation;
 use crate::rejection::Rejection;
 use serde::{Deserialize, Serialize};
 use std::ops::Bound;
+use std::time::Duration;
 
 const LABEL: &str = "berth.ha";
 const DEPENDENCIES_MAX: usize = 16;
@@ -110,6 +112,17 @@ impl Care {
         Ok(care)
     }
 
+    /// Whether `berth.ha.after` has a delay that is not written as `30s`. Before feature level 4, replicas and
+    /// nodes read no other form.
+    pub fn has_delay_in_other_units(spec: &ContainerSpec) -> bool {
+        let is_old = |condition: &str| {
+            matches!(condition, "started" | "healthy")
+                || condition.strip_suffix('s').is_some_and(|number| number.parse::<u32>().is_ok())
+        };
+        let items = spec.labels.get("berth.ha.after").into_iter().flat_map(|text| text.split(','));
+        !items.filter_map(|item| item.trim().split_once(':')).all(|(_, it)| is_old(it))
+    }
+
     fn usual(promise: Promise) -> Care {
         Care {
             promise,
@@ -137,7 +150,7 @@ impl Care {
             ("isolation", _) => return Err("leave, shut-down or power-off"),
             ("after", _) => {
                 self.after = dependencies(value).ok_or(
-                    "up to 16 names with commas, each alone or with :started, :healthy or :1s to :300s",
+                    "up to 16 names with commas, each alone or with :started, :healthy or a delay of :1s to :5m",
                 )?;
             }
             ("unhealthy", "restart" | "leave") => self.restarts_unhealthy = value == "restart",
@@ -178,7 +191,9 @@ fn dependencies(text: &str) -> Option<Vec<Dependency>> {
             "started" => Readiness::Started { seconds: 0 },
             "healthy" => Readiness::Healthy,
             delay => {
-                let seconds = delay.strip_suffix('s')?.parse().ok()?;
+                let delay = notation::duration(delay, Duration::from_secs(1))?;
+                let seconds =
+                    u32::try_from(delay.as_secs()).ok().filter(|_| delay.subsec_nanos() == 0)?;
                 (seconds <= DELAY_SECONDS_MAX).then_some(Readiness::Started { seconds })?
             }
         };
@@ -206,7 +221,10 @@ mod tests {
             read,
             [("db", Readiness::Healthy), ("cache", started(0)), ("queue", started(30))]
         );
-        for wrong in ["", "db:", ":healthy", "db:301s", "db:-1s", "db:soon", "a,,b"] {
+        assert_eq!(dependencies("a:1m30s,b:90"), dependencies("a:90s,b:90s"));
+        for wrong in
+            ["", "db:", ":healthy", "db:301s", "db:6m", "db:1.5s", "db:-1s", "db:soon", "a,,b"]
+        {
             assert_eq!(dependencies(wrong), None, "{wrong}");
         }
     }

@@ -73,7 +73,10 @@ pub use revocation::{CertifiedRole, RevocationRequest, RevocationView, Revocatio
 pub use rule::{
     BreachView, RuleKindView, RulePut, RuleRequest, RuleStatusView, RuleView, TermView,
 };
-pub use token::{GrantView, JoinRequest, JoinedView, NewTokenView, TokenRequest, TokenView};
+pub use token::{
+    CertificateRequest, CertificateView, GrantView, JoinRequest, JoinedView, NewTokenView,
+    TokenRequest, TokenView,
+};
 pub use volume::{VolumeAdoption, VolumeChange, VolumeStoreRequest, VolumeStoreView, VolumeView};
 pub use volume_job::{
     BackupView, DrainRequest, DrainView, DrainedVolumeView, JobStateView, VolumeJobRequest,

@@ -1,9 +1,10 @@
 //! Tokens: who may ask the API for what, and which machines may join the cell.
 
-use super::{MetaView, bounds};
+use super::{CertifiedRole, MetaView, bounds};
 use crate::token::Access;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 
 /// A token without its secret, which is shown once, to whoever made it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -106,4 +107,29 @@ pub struct JoinedView {
     pub certificate: String,
     /// Whom it is to trust, in PEM.
     pub authorities: String,
+    /// Where nodes reach the schedulers, by replica.
+    #[serde(default)]
+    pub schedulers: BTreeMap<String, String>,
+    /// Names of the cell's clusters.
+    #[serde(default)]
+    pub clusters: Vec<String>,
+}
+
+/// The body of `POST /v1/certificates`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct CertificateRequest {
+    pub role: CertifiedRole,
+    /// As in `berth ca issue --id`.
+    #[schemars(length(min = 1, max = bounds::CERTIFIED_MAX), regex(pattern = bounds::CERTIFIED))]
+    pub id: String,
+    /// A certificate signing request in PEM. Only its key is used.
+    #[schemars(length(min = 64, max = 8192), regex(pattern = bounds::SIGNING_REQUEST))]
+    pub signing_request: String,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct CertificateView {
+    /// In PEM.
+    pub certificate: String,
 }

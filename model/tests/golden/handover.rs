@@ -65,6 +65,10 @@ fn what_source_and_target_say() {
         Handover::Disk { position: 2, bytes: vec![3] },
         Handover::HasAll,
         Handover::Yours,
+        Handover::Model(Box::new(berth_model::handover::MachineModel {
+            machine_type: "m".to_owned(),
+            cpuid: [("r".to_owned(), 2)].into(),
+        })),
     ];
     check(
         &said,
@@ -85,6 +89,7 @@ fn what_source_and_target_say() {
             Disk 0d020103
             HasAll 0e
             Yours 0f
+            Model 10016d01017202
         "#]],
     );
 }

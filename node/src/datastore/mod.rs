@@ -15,6 +15,7 @@
 
 pub mod locks;
 mod marker;
+mod mount_point;
 mod registrar;
 
 pub use marker::MARKER;
@@ -73,6 +74,13 @@ pub enum DatastoreError {
         path.display()
     )]
     Unmarked { name: String, path: PathBuf },
+    #[error(
+        "datastore `{name}`: {} is not mounted; mount it, or delete {} to make a new, empty \
+         datastore there",
+        path.display(),
+        link.display()
+    )]
+    NotMounted { name: String, path: PathBuf, link: PathBuf },
     #[error("datastore `{name}`: {} is not a directory", path.display())]
     NotADirectory { name: String, path: PathBuf },
     #[error(
@@ -120,9 +128,9 @@ impl DatastoreError {
     /// As the fleet is told of it.
     fn trouble(&self) -> DatastoreTrouble {
         match self {
-            DatastoreError::Missing { .. } | DatastoreError::Unmarked { .. } => {
-                DatastoreTrouble::Gone
-            }
+            DatastoreError::Missing { .. }
+            | DatastoreError::Unmarked { .. }
+            | DatastoreError::NotMounted { .. } => DatastoreTrouble::Gone,
             DatastoreError::ReadOnly { .. } => DatastoreTrouble::ReadOnly,
             DatastoreError::NotADirectory { .. }
             | DatastoreError::Full { .. }

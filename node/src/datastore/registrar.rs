@@ -5,11 +5,12 @@
 //! there; what lies there is served as before. One that has not answered for long, or for some seconds while
 //! the keeper has lost its lease there, is gone to whatever is still to start.
 
-use super::{Datastore, DatastoreError, DatastoreOptions};
+use super::{Datastore, DatastoreError, DatastoreOptions, mount_point};
 use crate::options::Settings;
 use berth_model::host::DatastoreFacts;
 use berth_model::{DatastoreId, DatastoreTrouble};
 use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
@@ -57,12 +58,12 @@ pub struct Look {
 
 impl Registrar {
     pub fn new(settings: &Settings) -> (Registrar, ReachedReader) {
-        Registrar::of(&settings.datastores)
+        Registrar::of(&settings.datastores, Some(&settings.state_directory.join("mounts")))
     }
 
-    fn of(configured: &[DatastoreOptions]) -> (Registrar, ReachedReader) {
+    fn of(configured: &[DatastoreOptions], links: Option<&Path>) -> (Registrar, ReachedReader) {
         let (publisher, reader) = watch::channel(Arc::default());
-        let datastores = configured.iter().cloned().map(Watched::new).collect();
+        let datastores = configured.iter().map(|options| Watched::new(options, links)).collect();
         (Registrar { datastores, publisher }, reader)
     }
 
@@ -105,6 +106,8 @@ type Found = (Arc<Datastore>, DatastoreFacts);
 /// One configured datastore.
 struct Watched {
     options: DatastoreOptions,
+    /// See [`mount_point`].
+    links: Option<PathBuf>,
     /// As it was when it last answered well.
     found: Option<Found>,
     /// Why it is not reached.
@@ -127,8 +130,9 @@ struct Begun {
 }
 
 impl Watched {
-    fn new(options: DatastoreOptions) -> Watched {
-        Watched { options, found: None, refused: None, pace: Pace::default(), begun: None }
+    fn new(options: &DatastoreOptions, links: Option<&Path>) -> Watched {
+        let (options, links) = (options.clone(), links.map(Path::to_owned));
+        Watched { options, links, found: None, refused: None, pace: Pace::default(), begun: None }
     }
 
     fn reached(&self) -> Option<&Found> {
@@ -173,9 +177,9 @@ impl Watched {
     fn begin(&self) -> Begun {
         let (tell, answer) = mpsc::channel();
         let registered = self.found.as_ref().map(|(datastore, _)| datastore.clone());
-        let (options, since) = (self.options.clone(), Instant::now());
+        let (options, links, since) = (self.options.clone(), self.links.clone(), Instant::now());
         let look = move || {
-            let outcome = find(registered, &options);
+            let outcome = find(registered, &options, links.as_deref());
             // Nobody listens only when the node ends.
             let _ = tell.send((since.elapsed(), outcome));
         };
@@ -229,10 +233,12 @@ impl Watched {
 fn find(
     registered: Option<Arc<Datastore>>,
     options: &DatastoreOptions,
+    links: Option<&Path>,
 ) -> Result<Found, DatastoreError> {
-    let datastore = match registered {
-        Some(datastore) => datastore,
-        None => Arc::new(Datastore::register(options)?),
+    let datastore = match (registered, links) {
+        (Some(datastore), _) => datastore,
+        (None, Some(links)) => Arc::new(mount_point::register(options, links)?),
+        (None, None) => Arc::new(Datastore::register(options)?),
     };
     let facts = datastore.probe()?;
     Ok((datastore, facts))
@@ -262,14 +268,16 @@ impl Pace {
 mod tests {
     use super::*;
     use std::fs;
-    use std::path::Path;
 
     fn registrar(path: &Path) -> (Registrar, ReachedReader) {
-        Registrar::of(&[DatastoreOptions {
-            name: "local-1".into(),
-            path: path.to_owned(),
-            ..DatastoreOptions::default()
-        }])
+        Registrar::of(
+            &[DatastoreOptions {
+                name: "local-1".into(),
+                path: path.to_owned(),
+                ..DatastoreOptions::default()
+            }],
+            None,
+        )
     }
 
     #[test]

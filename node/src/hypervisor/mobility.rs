@@ -7,6 +7,7 @@
 //! ```
 
 use super::{GuestStream, MonitorError, RunningVm};
+use berth_model::handover::MachineModel;
 use berth_model::migration::Progress;
 use berth_model::{Bytes, Timestamp, VolumeId};
 use std::sync::Arc;
@@ -23,6 +24,11 @@ pub struct Awaiting {
 pub trait Mobile: Send + Sync {
     /// Whether its guest has a device to give memory back with.
     async fn has_balloon(&self) -> Result<bool, MonitorError>;
+
+    /// What its guest sees of it; `None` if all machines of this hypervisor are alike.
+    async fn model(&self) -> Result<Option<MachineModel>, MonitorError> {
+        Ok(None)
+    }
 
     /// Begins to give out its state while it runs, at most `bandwidth` a second, and halts for the last of it. Where
     /// the stream is dropped before that is out, it goes on by itself.

@@ -77,6 +77,16 @@ pub trait Hypervisor: Send + Sync + 'static {
     /// are the other's until then.
     async fn receive(&self, plan: &LaunchPlan, balloon: bool) -> Result<Awaiting, LaunchError>;
 
+    /// As [`Hypervisor::receive`], of a machine whose source has named its machine type.
+    async fn receive_as(
+        &self,
+        plan: &LaunchPlan,
+        balloon: bool,
+        _machine_type: &str,
+    ) -> Result<Awaiting, LaunchError> {
+        self.receive(plan, balloon).await
+    }
+
     /// Finds the machine that an earlier node process launched in this run directory under `name`
     /// ([`LaunchPlan::name`]); `None` if it is gone.
     async fn adopt(
@@ -140,6 +150,12 @@ pub trait RunningVm: Mobile {
     /// If it halted because a disk could not be written, lets it try again; answers whether it had.
     async fn unstall(&self) -> Result<bool, MonitorError>;
 
+    /// Whether a disk has failed in a way that only opening it again can mend. After an NFSv4 server has expired a
+    /// client, all I/O on the files that the client had locked fails.
+    async fn has_lost_disk(&self, _plan: &LaunchPlan) -> bool {
+        false
+    }
+
     /// Halts the virtual CPUs, and lets them go on.
     async fn pause(&self) -> Result<(), MonitorError>;
     async fn resume(&self) -> Result<(), MonitorError>;
@@ -201,7 +217,7 @@ pub enum MonitorError {
 /// Why a machine could not be started.
 #[derive(Debug, thiserror::Error)]
 pub enum LaunchError {
-    #[error("guest {what} {} is missing; run `cargo xtask assets` or set the node's assets directory", path.display())]
+    #[error("guest {what} {} is missing; run `berth assets`, or set `assets_directory`", path.display())]
     AssetMissing { what: &'static str, path: PathBuf },
     #[error("base disk {} is missing; load the image again", .0.display())]
     BaseMissing(PathBuf),
@@ -235,6 +251,11 @@ pub enum LaunchError {
     Io { what: &'static str, path: PathBuf, source: io::Error },
     #[error("the disk of volume {name} is missing at {}; is its datastore complete?", path.display())]
     VolumeMissing { name: String, path: PathBuf },
+    #[error(
+        "QEMU cannot be confined: {0}; correct that, or set `allow_unconfined = true` \
+         (`berth up --allow-unconfined`) to run it with fewer protections"
+    )]
+    Unconfined(io::Error),
 }
 
 impl LaunchError {

@@ -191,18 +191,8 @@ fn canonical(reference: &str) -> String {
 }
 
 fn member(path: &str, kind: TarKind) -> TarEntry {
-    TarEntry {
-        path: path.as_bytes().to_vec(),
-        mode: if kind == TarKind::Directory { 0o755 } else { 0o644 },
-        kind,
-        size: 0,
-        offset: 0,
-        uid: 0,
-        gid: 0,
-        // The same image is the same archive.
-        mtime: 0,
-        xattrs: Vec::new(),
-    }
+    // The same image is the same archive.
+    TarEntry { mtime: 0, ..berth_tar::entry(path, kind) }
 }
 
 /// Hands on what is written, piece by piece.

@@ -24,7 +24,7 @@ mod options;
 mod process;
 mod service;
 mod survey;
-mod watchdog;
+pub mod watchdog;
 mod writer;
 
 pub use admission::{Admission, admit, name_host};

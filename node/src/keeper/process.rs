@@ -74,28 +74,36 @@ impl Process {
         poll(&mut handle, Some(&at_once)).is_ok_and(|ready| ready > 0)
     }
 
-    /// Whether this keeper froze it, and every thread has halted. One that waits for a disk has not: its write
-    /// may still land.
+    /// Whether this keeper froze it, and no thread can execute the guest or QEMU any more. A thread that waits for a
+    /// disk counts: it halts before it leaves the kernel. The write that it waits for is then no different from
+    /// dirty pages in the host's cache, and the disk's lock keeps both from a successor.
     pub fn is_frozen(&self) -> bool {
         self.is_held.load(Ordering::Relaxed) && (self.group_is_frozen() || self.is_stopped())
     }
 
+    /// Not by `cgroup.events`. That waits for every disk, and on Linux 6.1 for a kernel thread of KVM that never
+    /// freezes.
     fn group_is_frozen(&self) -> bool {
-        let events = |group: &PathBuf| fs::read_to_string(group.join("cgroup.events")).ok();
-        let events = self.group.as_ref().and_then(events).unwrap_or_default();
-        ["populated 1", "frozen 1"].iter().all(|fact| events.lines().any(|line| line == *fact))
+        let Some(group) = &self.group else { return false };
+        let read = |name| fs::read_to_string(group.join(name)).unwrap_or_default();
+        read(FREEZER).trim() == "1"
+            && read("cgroup.procs").lines().any(|line| line.parse() == Ok(self.pid))
+            && self.states().is_some_and(|states| !states.contains('R'))
     }
 
     fn is_stopped(&self) -> bool {
-        let Ok(mut threads) = fs::read_dir(format!("/proc/{}/task", self.pid)) else {
-            return false;
-        };
-        threads.all(|thread| {
-            let stat = thread.and_then(|thread| fs::read_to_string(thread.path().join("stat")));
+        self.states().is_some_and(|states| are_stopped(&states))
+    }
+
+    /// One letter for each thread, as `ps` shows it; `None` if one cannot be read.
+    fn states(&self) -> Option<String> {
+        let threads = fs::read_dir(format!("/proc/{}/task", self.pid)).ok()?;
+        let state = |thread: io::Result<fs::DirEntry>| {
+            let stat = fs::read_to_string(thread.ok()?.path().join("stat")).ok()?;
             // The name may hold spaces and brackets; the state stands behind its last bracket.
-            let stat = stat.unwrap_or_default();
-            stat.rsplit_once(") ").is_some_and(|(_, rest)| rest.starts_with(['T', 't', 'Z']))
-        })
+            stat.rsplit_once(") ")?.1.chars().next()
+        };
+        threads.map(state).collect()
     }
 
     fn freezer(&self, state: &str) -> io::Result<()> {
@@ -109,6 +117,12 @@ impl Process {
             Err(error) => Err(error.into()),
         }
     }
+}
+
+/// Once one thread has taken SIGSTOP, those in uninterruptible sleep stop as soon as they wake.
+fn are_stopped(states: &str) -> bool {
+    states.chars().all(|state| "TtZD".contains(state))
+        && (states.contains(['T', 't']) || !states.contains('D'))
 }
 
 #[cfg(test)]
@@ -146,5 +160,11 @@ mod tests {
                 fs::remove_dir(group).unwrap();
             }
         }
+    }
+
+    #[test]
+    fn a_thread_that_waits_for_a_disk_is_stopped_once_another_has_taken_the_signal() {
+        let states = ["TT", "TD", "Z", "DD", "DZ", "TS", "TR"];
+        assert_eq!(states.map(are_stopped), [true, true, true, false, false, false, false]);
     }
 }

@@ -39,16 +39,18 @@ enum Order {
 impl Watchdog {
     /// Arms it.
     pub fn open(path: &Path) -> Result<Watchdog, KeeperError> {
-        if has_no_way_out(path) {
+        // Such a device resets the host whenever its keeper ends.
+        if attribute(path, "nowayout") == "1" {
             return Err(KeeperError::NoWayOut(path.to_owned()));
         }
         let device = File::options().write(true).open(path);
         let device =
             device.map_err(|source| KeeperError::Watchdog { path: path.to_owned(), source })?;
-        let is_strong = set_timeout(&device, SECONDS_SHORT).is_ok_and(|set| set <= SECONDS_SHORT);
+        let is_short = set_timeout(&device, SECONDS_SHORT).is_ok_and(|set| set <= SECONDS_SHORT);
+        let is_strong = is_short && resets_in_time(&attribute(path, "identity"));
         if !is_strong {
-            tracing::warn!(device = %path.display(), "the watchdog takes no timeout of \
-                {SECONDS_SHORT} s and may reset the host too late; fences are weak");
+            tracing::warn!(device = %path.display(), "the watchdog does not promise a reset \
+                within {SECONDS_SHORT} s; fences are weak");
         }
         let (orders, given) = sync_channel(4);
         let thread = super::thread("watchdog", move || attend(&device, is_strong, &given))?;
@@ -120,13 +122,19 @@ fn set_timeout(device: &File, seconds: u64) -> io::Result<u64> {
     u64::try_from(seconds).map_err(io::Error::other)
 }
 
-/// Such a device resets the host whenever its keeper ends.
-fn has_no_way_out(path: &Path) -> bool {
+/// Intel's TCO timer resets the host at its first or its second expiry, depending on the firmware. Half the timeout
+/// would reset the former kind while a run is still being frozen.
+pub fn resets_in_time(identity: &str) -> bool {
+    !identity.starts_with("iTCO")
+}
+
+/// What sysfs says of the watchdog at `path`; empty if nothing.
+pub fn attribute(path: &Path, attribute: &str) -> String {
     let path = fs::canonicalize(path).unwrap_or_default();
-    let Ok(name) = path.strip_prefix("/dev") else { return false };
+    let Ok(name) = path.strip_prefix("/dev") else { return String::new() };
     let name = if name == Path::new("watchdog") { Path::new("watchdog0") } else { name };
-    let said = fs::read_to_string(Path::new("/sys/class/watchdog").join(name).join("nowayout"));
-    said.is_ok_and(|said| said.trim() == "1")
+    let said = fs::read_to_string(Path::new("/sys/class/watchdog").join(name).join(attribute));
+    said.unwrap_or_default().trim().to_owned()
 }
 
 #[cfg(test)]

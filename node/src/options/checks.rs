@@ -33,6 +33,9 @@ impl Options {
         ] {
             absolute(option, path)?;
         }
+        if let Some(url) = self.api.iter().find(|url| !url.starts_with("https://")) {
+            return refuse("api", url, "each has the form `https://host:port`");
+        }
         self.check_datastores()?;
         self.check_backup_stores()?;
         let domain = self.checked_domain()?;

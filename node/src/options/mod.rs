@@ -50,6 +50,9 @@ pub struct Options {
     #[serde(with = "replicas")]
     pub schedulers: BTreeMap<u64, SocketAddr>,
     pub tls: TlsOptions,
+    /// `/v1` of schedulers, as `https://host:port`, for renewing the certificate and announcing a shutdown.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub api: Vec<String>,
     /// Where schedulers open streams.
     pub stream_listen: SocketAddr,
     /// `address:port` that schedulers dial for streams; `stream_listen` if not set.
@@ -96,6 +99,9 @@ pub struct Options {
     /// The control group, of every hierarchy, in which the node makes its own: `/` is the root.
     #[serde(default = "default_cgroup_parent")]
     pub cgroup_parent: PathBuf,
+    /// Lets a node that is root run QEMU where it cannot set up all of the jail.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub allow_unconfined: bool,
     #[serde(default)]
     pub clones: CloneOptions,
     #[serde(default)]

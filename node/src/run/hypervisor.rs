@@ -72,6 +72,7 @@ pub(super) async fn hypervisor(
                 syslog: settings.syslog.clone(),
                 confiner,
                 clones: clones(settings, metrics),
+                allow_unconfined: settings.allow_unconfined,
             };
             let hypervisor: Arc<dyn Hypervisor> = Qemu::open(options).await?;
             Ok(hypervisor)

@@ -44,6 +44,15 @@ const FACTS_PERIOD: Duration = Duration::from_secs(10);
 pub async fn run(options: Options, shutdown: impl Future<Output = ()>) -> Result<(), NodeError> {
     let settings = options.validate()?;
     let tls = Tls::load(&settings.tls)?;
+    run_with(settings, tls, shutdown).await
+}
+
+/// As [`run`], with a certificate that the caller has loaded and may renew.
+pub async fn run_with(
+    settings: Settings,
+    tls: Tls,
+    shutdown: impl Future<Output = ()>,
+) -> Result<(), NodeError> {
     check_identity(tls.identity(), settings.host)?;
     for path in [&settings.run_directory, &settings.state_directory] {
         fs::create_dir_all(path)
@@ -56,15 +65,14 @@ pub async fn run(options: Options, shutdown: impl Future<Output = ()>) -> Result
     let metrics = NodeMetrics::register(&registry).map_err(NodeError::Registry)?;
     let vm_metrics = VmMetrics::register(&registry).map_err(NodeError::Registry)?;
     let clones = CloneMetrics::register(&registry).map_err(NodeError::Registry)?;
-    certificate::register(&registry, tls.expires_at_ms()).map_err(NodeError::Registry)?;
+    let own = tls.clone();
+    certificate::register_with(&registry, move || own.expires_at_ms())
+        .map_err(NodeError::Registry)?;
     let (server, address) = metrics_server::serve(settings.metrics_listen, Some(&tls), registry)?;
     let server_handle = server.handle();
     actix_rt::spawn(server);
     let name = &settings.host_name;
     tracing::info!(host = %settings.host, name, metrics = %address, "node starts");
-    if let Some(days) = tls.days_to_renew(crate::clock::now().0) {
-        tracing::warn!(days, "the certificate expires soon; issue another, then restart");
-    }
 
     let (mut registrar, datastores) = Registrar::new(&settings);
     // Before anything is adopted: runs lie on datastores.

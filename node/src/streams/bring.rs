@@ -114,7 +114,11 @@ async fn fetch(
     order: &BringOrder,
     mut incoming: Incoming,
 ) -> Result<Incoming, Close> {
-    let connecting = connect(around, order.host, &order.address, wanted(order.image, order));
+    let connecting = async {
+        connect(around, order.host, &order.address, wanted(order.image, order))
+            .await
+            .map(|(link, _)| link)
+    };
     let mut link = connecting.await.map_err(Close::Failed)?;
     let said = |words: String| Close::Failed(format!("the host that has the image: {words}"));
     loop {
@@ -142,7 +146,7 @@ pub(super) async fn connect(
     host: HostId,
     address: &str,
     request: StreamRequest,
-) -> Result<Link, String> {
+) -> Result<(Link, berth_wire::hello::Hello), String> {
     let address: SocketAddr = match address.parse() {
         Ok(address) => address,
         Err(_) => {
@@ -158,10 +162,10 @@ pub(super) async fn connect(
     if peer.id != host.to_string() {
         return Err(format!("{host} was asked for, but {} answered", peer.id));
     }
-    link.hello(&hello()).await.map_err(trouble)?;
+    let (_, theirs) = link.exchange_hello(&hello()).await.map_err(trouble)?;
     link.set_limit(MESSAGE_MAX);
     link.send(&ToNode::Request(request)).await.map_err(trouble)?;
-    Ok(link)
+    Ok((link, theirs))
 }
 
 fn wanted(image: ImageId, order: &BringOrder) -> StreamRequest {

@@ -10,7 +10,7 @@ use super::{Open, PATIENCE, Surroundings, refuse, send_link};
 use crate::causes::with_causes;
 use crate::vm::migration::{Conduit, Passage, Side};
 use berth_model::ContainerId;
-use berth_model::handover::{Handover, MovedExec};
+use berth_model::handover::{Handover, MACHINE_MODEL, MovedExec};
 use berth_model::migration::{MigrationNumber, MigrationOrder};
 use berth_model::stream::{FromNode, StreamRefusal, StreamRequest};
 use berth_wire::link::Link;
@@ -37,7 +37,9 @@ pub async fn dial_all(around: Surroundings, execs: Execs) {
                 dialled = dial(&around, container, &part.order) => dialled,
             };
             match dialled {
-                Ok(link) => pass_on(link, conduit, execs.moving(container), drop).await,
+                Ok((link, takes_model)) => {
+                    pass_on(link, conduit, takes_model, execs.moving(container), drop).await;
+                }
                 Err(reason) => conduit.give_up(&format!("the target is not reached: {reason}")),
             }
         });
@@ -74,24 +76,26 @@ pub async fn serve(
         }
         let mut coming = execs.coming(container);
         let none = std::future::ready(Vec::new());
-        pass_on(link, passage.conduit, none, |moved| coming.note(moved)).await;
+        pass_on(link, passage.conduit, false, none, |moved| coming.note(moved)).await;
         coming.take_up(around, number).await;
     }
     Ok(())
 }
 
+/// Also returns whether the target understands [`Handover::Model`].
 async fn dial(
     around: &Surroundings,
     container: ContainerId,
     order: &MigrationOrder,
-) -> Result<Link, String> {
+) -> Result<(Link, bool), String> {
     let mut until = Instant::now() + UNREACHED_LIMIT;
     loop {
         let asked = async {
             let request = StreamRequest::HandOver { container, number: order.number };
-            let mut link = connect(around, order.to, &order.address, request).await?;
+            let (mut link, hello) = connect(around, order.to, &order.address, request).await?;
+            let takes_model = hello.features.iter().any(|name| name == MACHINE_MODEL);
             let answer = link.receive::<FromNode>().await.map_err(|error| with_causes(&error))?;
-            Ok::<_, String>((link, answer.ok_or("it closed the connection")?))
+            Ok::<_, String>(((link, takes_model), answer.ok_or("it closed the connection")?))
         };
         match asked.await {
             Ok((link, FromNode::Accepted)) => return Ok(link),
@@ -111,6 +115,7 @@ async fn dial(
 async fn pass_on(
     link: Link,
     conduit: Conduit,
+    takes_model: bool,
     going: impl Future<Output = Vec<MovedExec>>,
     mut coming: impl FnMut(MovedExec),
 ) {
@@ -119,6 +124,9 @@ async fn pass_on(
     let out = async move {
         let mut going = Some(going);
         while let Some(said) = from_run.recv().await {
+            if !takes_model && matches!(said, Handover::Model(_)) {
+                continue;
+            }
             let execs = match going.take_if(|_| matches!(said, Handover::Whole { .. })) {
                 Some(going) => going.await,
                 None => Vec::new(),

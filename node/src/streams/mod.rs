@@ -122,7 +122,7 @@ fn hello() -> Hello {
         protocol_min: PROTOCOL_MIN,
         protocol_max: PROTOCOL_MAX,
         build: crate::BUILD.to_owned(),
-        features: Vec::new(),
+        features: vec![berth_model::handover::MACHINE_MODEL.to_owned()],
     }
 }
 

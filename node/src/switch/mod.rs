@@ -117,6 +117,12 @@ pub enum SwitchError {
         #[source]
         source: std::io::Error,
     },
+    #[error("cannot make the state directory {}", path.display())]
+    Directory {
+        path: PathBuf,
+        #[source]
+        source: std::io::Error,
+    },
     #[error("switches of other hosts cannot be served at {address}; is the address this host's?")]
     Tunnel {
         address: SocketAddr,
@@ -180,6 +186,10 @@ pub fn cables(run_directory: &Path) -> PathBuf {
 /// Runs until `shutdown` answers.
 pub async fn run(options: Options, shutdown: impl Future<Output = ()>) -> Result<(), SwitchError> {
     options.validate()?;
+    std::fs::create_dir_all(&options.state_directory).map_err(|source| SwitchError::Directory {
+        path: options.state_directory.clone(),
+        source,
+    })?;
     let kept = Kept::load(&options.state_directory)
         .map_err(|(path, source)| SwitchError::Kept { path, source })?;
     // First of all: where another switch runs, its cables stay its own.

@@ -1,6 +1,6 @@
 //! Puts a scheduler together: replica, machine, planner, dispatcher, nodes listener.
 
-use super::clock::{millis, wall};
+use super::clock::millis;
 use super::dispatcher::{Dispatcher, Dissolve};
 use super::handle::{Parts, Scheduler};
 use super::listener::{self, Door};
@@ -66,11 +66,9 @@ pub async fn start(
         RaftMetrics::register(registry).map_err(|error| StartError::Metrics(Box::new(error)))?;
     let metrics = SchedulerMetrics::register(registry)
         .map_err(|error| StartError::Metrics(Box::new(error)))?;
-    certificate::register(registry, tls.expires_at_ms())
+    let own = tls.clone();
+    certificate::register_with(registry, move || own.expires_at_ms())
         .map_err(|error| StartError::Metrics(Box::new(error)))?;
-    if let Some(days) = tls.days_to_renew(wall().0) {
-        tracing::warn!(days, "the certificate expires soon; issue another, then restart");
-    }
 
     let address = options.nodes_listen;
     let listen = |source| StartError::Listen { address, source };

@@ -44,6 +44,7 @@ impl Fleet {
             Care::read(&new.spec)?;
         }
         let mut spec = new.spec;
+        self.ask_for_delay_units(&mut spec)?;
         if self.endpoint(endpoint).is_some_and(Endpoint::boots_cold) {
             spec.labels.insert(BOOT_LABEL.to_owned(), COLD_BOOT.to_owned());
         }

@@ -5,6 +5,7 @@
 
 use super::restarts::{self, PAUSE_UNASKED_MS};
 use super::{At, Fleet};
+use berth_model::availability::Finding;
 use berth_model::availability::{Care, Proof};
 use berth_model::change::{Answer, Change};
 use berth_model::container::{Ended, Exit};
@@ -34,11 +35,14 @@ impl Fleet {
                 self.vm_started(at, host, container, epoch, started_at)
             }
             Fact::VmExited { container, epoch, exit, finished_at } => {
-                exit.is_lost_with_host() && self.lose_with_host(at, host, container, epoch)
+                let mut lose = |finding| self.lose_as_reported(at, host, container, epoch, finding);
+                exit.is_lost_with_host() && lose(Finding::Dead)
+                    || exit.is_lost_disk() && lose(Finding::DatastoreLost)
                     || self.vm_ended(at, host, container, epoch, exit, finished_at)
             }
             Fact::VmStartFailed { container, epoch, exit, finished_at } => {
-                self.has_started(container) && self.lose_with_host(at, host, container, epoch)
+                self.has_started(container)
+                    && self.lose_as_reported(at, host, container, epoch, Finding::Dead)
                     || self.vm_ended(at, host, container, epoch, exit, finished_at)
             }
             Fact::Discarded { container } => {

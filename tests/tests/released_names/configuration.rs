@@ -59,7 +59,9 @@ fn record(directory: &Path) {
     fs::create_dir_all(directory).expect("a directory for the files");
     for role in ROLES {
         let example = berth(&["config", "example", "--role", role]).expect_success(role);
-        let lines: Vec<&str> = example.lines().filter(|line| !line.starts_with('#')).collect();
+        // An optional key is `#key`, and a comment `# text`.
+        let lines = example.lines().filter(|line| !line.starts_with("# "));
+        let lines: Vec<&str> = lines.map(|line| line.trim_start_matches('#')).collect();
         let file = directory.join(format!("{role}.toml"));
         assert!(!file.exists(), "{} is recorded already", file.display());
         fs::write(file, format!("{}\n", lines.join("\n").trim())).expect("it can be written");

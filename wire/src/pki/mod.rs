@@ -2,12 +2,15 @@
 //!
 //! Promises: every certificate names one identity as a URI, plus the DNS names and addresses that
 //! other programs (curl, Prometheus) check; keys are readable by their owner alone; an authority is
-//! never overwritten; `rotation` replaces one without an outage. Does not: renew by itself (issue
-//! again and restart the process), or know what was revoked (the cell does).
+//! never overwritten; `rotation` replaces one without an outage. Does not: know what was revoked (the
+//! cell does).
 
-mod files;
+pub(crate) mod files;
+mod renewal;
 pub mod rotation;
 pub(crate) mod serial;
+
+pub use renewal::request_for;
 
 use std::io;
 use std::net::IpAddr;
@@ -32,8 +35,7 @@ const CROSS_FILE: &str = "ca-cross.pem";
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 /// How long the authority is valid, in days.
 const AUTHORITY_DAYS: u32 = 3650;
-/// How long an issued certificate is valid if nobody says, and at most, in days. Processes have no
-/// renewal yet, so it is long.
+/// How long an issued certificate is valid if nobody says, and at most, in days.
 pub const ISSUED_DAYS: u32 = 825;
 
 /// Why the authority could not do it.
@@ -67,6 +69,8 @@ pub enum PkiError {
     NotRotating(PathBuf),
     #[error("the rotation of the authority in {0} was cut off; begin it again")]
     CutOff(PathBuf),
+    #[error("the certificate to renew cannot be read")]
+    NotRenewable,
     #[error("this machine gives no random numbers")]
     NoRandomness,
     #[error("certificate could not be made")]
@@ -170,6 +174,18 @@ impl Authority {
         names: &[&str],
         key: &impl PublicKeyData,
     ) -> Result<String, PkiError> {
+        self.certify_as_of(identity, names, key, since_epoch(), self.issued_days)
+    }
+
+    /// `issued` is the time that revocations go by.
+    fn certify_as_of(
+        &self,
+        identity: &Identity,
+        names: &[&str],
+        key: &impl PublicKeyData,
+        issued: Duration,
+        days: u32,
+    ) -> Result<String, PkiError> {
         if identity.cell != self.cell {
             let ours = self.cell.clone();
             return Err(PkiError::WrongCell { identity: identity.clone(), ours });
@@ -191,8 +207,8 @@ impl Authority {
         params.extended_key_usages =
             vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         params.use_authority_key_identifier_extension = true;
-        params.serial_number = Some(serial::fresh(since_epoch())?);
-        set_validity(&mut params, self.issued_days);
+        params.serial_number = Some(serial::fresh(issued)?);
+        set_validity(&mut params, days);
         let mut chain = params.signed_by(key, &self.issuer)?.pem();
         chain.extend(self.cross_pem.as_deref());
         Ok(chain)

@@ -62,7 +62,7 @@ fn program(text: &[u8]) -> Vec<u8> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::elf;
+    use berth_assets::elf;
     use std::io::Write;
     use std::process::{Command, Stdio};
 

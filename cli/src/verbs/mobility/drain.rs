@@ -81,7 +81,7 @@ async fn see_through(client: &Client, begun: HostDrainView, arguments: &Argument
 }
 
 /// Until nothing more will leave by itself, or the time is up; answers the last look.
-pub(super) async fn await_empty(
+pub async fn await_empty(
     client: &Client,
     mut view: HostDrainView,
     seconds: u32,
@@ -105,7 +105,7 @@ fn goes_on(view: &HostDrainView) -> bool {
     view.since_ms.is_some() && view.left.iter().any(|one| one.state != LeavingState::Held)
 }
 
-pub(super) fn require_empty(view: &HostDrainView) -> Result<()> {
+pub fn require_empty(view: &HostDrainView) -> Result<()> {
     let host = &view.host;
     match (view.since_ms, view.left.first()) {
         (None, _) => bail!("the drain of {host} was ended meanwhile"),

@@ -24,6 +24,20 @@ use std::sync::atomic::{AtomicU64, Ordering};
 pub struct Makers {
     pub image_tool: PathBuf,
     pub format_tool: PathBuf,
+    /// A local directory, where file systems for NFS datastores are formatted. Before version 4.2, NFS reads
+    /// and writes every hole of a sparse file.
+    pub scratch: PathBuf,
+}
+
+/// What is formatted in [`Makers::scratch`] is named after this.
+const SCRATCH: &str = "scratch.raw";
+
+impl Makers {
+    /// Removes what an earlier node was formatting when it died.
+    pub fn sweep(&self) {
+        // It only takes space.
+        let _ = remove_begun(&self.scratch.join(SCRATCH));
+    }
 }
 
 /// Distinguishes temporary files of one process; those of others by process and boot.
@@ -36,13 +50,13 @@ pub async fn make(
     delta: &Path,
     size: Bytes,
 ) -> Result<(), LaunchError> {
-    if is_there(delta)? {
+    if exists(delta).await? {
         return Ok(());
     }
     let blanks = datastore.join("blanks");
-    std::fs::create_dir_all(&blanks).map_err(LaunchError::io("make directory", &blanks))?;
+    tokio::fs::create_dir_all(&blanks).await.map_err(LaunchError::io("make directory", &blanks))?;
     let template = blanks.join(format!("delta-{}.qcow2", size.0));
-    if !is_there(&template)? {
+    if !exists(&template).await? {
         make_template(makers, &blanks, &template, size).await?;
     }
     copy(template, delta).await
@@ -65,7 +79,7 @@ async fn make_template(
 ) -> Result<(), LaunchError> {
     let file_system = file_system(size);
     let path = blanks.join(&file_system);
-    if !is_there(&path)? {
+    if !exists(&path).await? {
         make_file_system(makers, &path, size, "delta").await?;
     }
     let making = Making::beside(template);
@@ -80,7 +94,8 @@ async fn make_template(
     program::output(&makers.image_tool, "qemu-utils", words)
         .await
         .map_err(|error| full(error, &making.path))?;
-    making.done(template)
+    let target = template.to_owned();
+    off_thread(template, move || making.done(&target)).await
 }
 
 /// An empty file system as a disk of its own.
@@ -97,7 +112,7 @@ pub async fn make_file_system(
 /// Once a disk is there, takes away whatever else was begun of it. Who began it died, or is late, and then finds
 /// here that somebody was quicker.
 pub async fn tidy(path: &Path, made: Result<(), LaunchError>) -> Result<(), LaunchError> {
-    if !is_there(path)? {
+    if !exists(path).await? {
         return made;
     }
     let target = path.to_owned();
@@ -126,10 +141,15 @@ fn remove_begun(disk: &Path) -> std::io::Result<()> {
 }
 
 async fn format(makers: &Makers, path: &Path, size: Bytes, label: &str) -> Result<(), LaunchError> {
-    let raw = Making::beside(&path.with_extension("raw"));
-    let file = std::fs::File::create(&raw.path).map_err(LaunchError::io("make", &raw.path))?;
-    file.set_len(size.0).map_err(LaunchError::io("make", &raw.path))?;
-    drop(file);
+    let (target, scratch) = (path.with_extension("raw"), makers.scratch.join(SCRATCH));
+    let create = move || {
+        let is_remote = target.parent().is_some_and(super::nfs::holds);
+        let raw = Making::beside(if is_remote { &scratch } else { &target });
+        let file = std::fs::File::create(&raw.path).and_then(|file| file.set_len(size.0));
+        file.map_err(LaunchError::io("make", &raw.path))?;
+        Ok(raw)
+    };
+    let raw = off_thread(path, create).await?;
     // Small ones would get blocks of 1 KiB, and grow badly. Tables are initialised now, else each guest's kernel
     // would do it in the background. Nothing is reserved for root, who is everybody in a container.
     let words = [
@@ -154,7 +174,14 @@ async fn format(makers: &Makers, path: &Path, size: Bytes, label: &str) -> Resul
     let debugfs = if beside.is_file() { &beside } else { Path::new("debugfs") };
     let words = ["-w".as_ref(), "-R".as_ref(), "rmdir lost+found".as_ref(), raw.path.as_os_str()];
     program::output(debugfs, "e2fsprogs", words).await?;
-
+    // It exits with 0 whatever happened.
+    let words = ["-R".as_ref(), "ls".as_ref(), raw.path.as_os_str()];
+    let listing = program::output(debugfs, "e2fsprogs", words).await?;
+    let listing = String::from_utf8_lossy(&listing);
+    if listing.contains("lost+found") || !listing.contains("..") {
+        let last_words = format!("it left a new file system with: {}", listing.trim());
+        return Err(LaunchError::ProgramFailed { program: "debugfs".to_owned(), last_words });
+    }
     from_raw(&makers.image_tool, &raw.path, path).await
 }
 
@@ -194,16 +221,21 @@ pub async fn copy(blank: PathBuf, disk: &Path) -> Result<(), LaunchError> {
 }
 
 /// For what reads and writes a datastore to make `path`: the thread of the actors must not wait for it.
-pub async fn off_thread(
+pub async fn off_thread<T: Send + 'static>(
     path: &Path,
-    work: impl FnOnce() -> Result<(), LaunchError> + Send + 'static,
-) -> Result<(), LaunchError> {
+    work: impl FnOnce() -> Result<T, LaunchError> + Send + 'static,
+) -> Result<T, LaunchError> {
     let done = tokio::task::spawn_blocking(work).await;
     done.unwrap_or_else(|error| Err(LaunchError::io("make", path)(std::io::Error::other(error))))
 }
 
-/// An empty file is what a power loss may leave of one that was being made.
-pub fn is_there(path: &Path) -> Result<bool, LaunchError> {
+/// An empty file does not count: a power loss may leave one of a file that was being made.
+pub async fn exists(path: &Path) -> Result<bool, LaunchError> {
+    let file = path.to_owned();
+    off_thread(path, move || is_there(&file)).await
+}
+
+fn is_there(path: &Path) -> Result<bool, LaunchError> {
     match std::fs::metadata(path) {
         Ok(metadata) => Ok(metadata.len() > 0),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(false),
@@ -261,7 +293,11 @@ mod tests {
     use super::*;
 
     fn makers() -> Makers {
-        Makers { image_tool: "qemu-img".into(), format_tool: "mkfs.ext4".into() }
+        Makers {
+            image_tool: "qemu-img".into(),
+            format_tool: "mkfs.ext4".into(),
+            scratch: PathBuf::new(),
+        }
     }
 
     async fn check(root: &Path, container: &str) -> PathBuf {

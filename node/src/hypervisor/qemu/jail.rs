@@ -14,23 +14,27 @@
 //! can find out which there are, and that is all.
 //!
 //! Only root can change root directory and user: a node that is not root runs hypervisors as itself, with no
-//! more than the forbidden system calls between them and its files, and says so. Namespaces take a right that
-//! root may lack, as in a container, which is said as well.
+//! more than the forbidden system calls between them and its files, and says so. A node that is root and cannot set
+//! up all of this does not start, unless `allow_unconfined` is set.
 
 use super::cable::Cables;
 use super::command_line::{Uplink, UserNetwork, doubled_commas};
+use super::confinement::Entrance;
 use crate::switch;
 use rustix::fs::{CWD, FileType, Mode, makedev, mknodat};
-use rustix::mount::{MountPropagationFlags, mount_change};
-use rustix::thread::{UnshareFlags, unshare_unsafe};
-use std::ffi::OsString;
+use rustix::mount::{MountPropagationFlags, mount_bind, mount_change};
+use rustix::thread::{CapabilitySet, UnshareFlags, capabilities, unshare_unsafe};
+use std::ffi::{CStr, CString, OsString};
 use std::fs;
 use std::io;
+use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 
 /// Users of hypervisors are drawn from here; nobody hands out numbers as high.
 const FIRST_USER: u32 = 0x7000_0000;
 const USERS: u32 = 0x0800_0000;
+/// The group of all of them, see [`super::nfs`].
+pub const GROUP: u32 = FIRST_USER;
 const RESOLVER: &str = "etc/resolv.conf";
 /// What every hypervisor has for itself: mounts, queues and shared memory, the host's name.
 const APART: UnshareFlags =
@@ -42,6 +46,8 @@ pub struct Jail {
     root: Option<PathBuf>,
     /// Whether there are namespaces for it.
     parts: bool,
+    /// Its `dev/null`, where that has to be a mount: systemd mounts `/run` with `nodev`.
+    null_mount: Option<CString>,
     words: Words,
     pub cables: Cables,
 }
@@ -72,13 +78,25 @@ impl Words {
 impl Jail {
     /// Beside the run directories of container VMs, for the QEMU of this version. `taps`: see
     /// [`Cables::taps`].
-    pub fn build(run_directory: &Path, version: &str, taps: bool) -> Jail {
-        let root = build(run_directory).inspect_err(|error| {
-            tracing::warn!(
-                %error,
-                "hypervisors run with the node's own rights; run the node as root to confine them"
-            );
-        });
+    pub fn build(
+        run_directory: &Path,
+        version: &str,
+        taps: bool,
+        allow_unconfined: bool,
+    ) -> io::Result<Jail> {
+        let built = build(run_directory);
+        let null_mount = built.as_ref().ok().and_then(|(_, null_mount)| null_mount.clone());
+        let (root, parted) = match built.map(|(root, _)| (root, try_parting(null_mount.clone()))) {
+            Ok((_, Err(error))) if null_mount.is_some() => (None, Err(error)),
+            Ok((root, parted)) => (Some(root), parted),
+            Err(error) => (None, Err(error)),
+        };
+        let parts = parted.is_ok();
+        match parted {
+            Ok(()) => {}
+            Err(error) if is_root() && !allow_unconfined => return Err(error),
+            Err(error) => tracing::warn!(%error, "QEMU is not fully confined; see `berth doctor`"),
+        }
         let directory = switch::cables(run_directory);
         // Nobody reads there which machines there are: who knows no other's word cannot write to its cable.
         let made = fs::create_dir_all(&directory).and_then(|()| readable(&directory, 0o711));
@@ -86,12 +104,14 @@ impl Jail {
             let directory = directory.display();
             tracing::warn!(%directory, %error, "container VMs cannot be attached to networks");
         }
-        Jail {
-            parts: root.is_ok() && can_part(),
-            words: Words::of(version),
-            cables: Cables { directory, jailed: root.is_ok(), taps },
-            root: root.ok(),
-        }
+        let cables = Cables { directory, jailed: root.is_some(), taps };
+        Ok(Jail { root, parts, null_mount, words: Words::of(version), cables })
+    }
+
+    /// What a process that is to [`Jail::enter`] needs before its program is loaded.
+    pub fn entrance(&self, user_network: UserNetwork, uplink: Uplink, rest: Entrance) -> Entrance {
+        let apart = self.apart(user_network, uplink);
+        Entrance { apart, null_mount: self.null_mount.clone(), ..rest }
     }
 
     /// Namespaces that a hypervisor is to have of its own; that of the network only if it sends no packet of its
@@ -127,7 +147,7 @@ impl Jail {
         };
         let user = FIRST_USER + rand::random::<u32>() % USERS;
         words.push(sandbox.into());
-        let user = format!("{user}:{user}");
+        let user = format!("{user}:{GROUP}");
         match self.words {
             Words::Old => {
                 words.extend(["-chroot".into(), root.into(), "-runas".into(), user.into()]);
@@ -144,28 +164,37 @@ impl Jail {
     }
 }
 
-/// Gives the calling thread namespaces of its own. Neither allocates nor locks.
-pub fn part(namespaces: UnshareFlags) -> rustix::io::Result<()> {
+/// Whether this host can confine QEMU in full; the error says why not.
+pub fn check(run_directory: &Path) -> io::Result<()> {
+    build(run_directory).and_then(|(_, null_mount)| try_parting(null_mount))
+}
+
+/// Gives the calling thread namespaces of its own, and there mounts `/dev/null` on `null_mount`. Neither
+/// allocates nor locks.
+pub fn part(namespaces: UnshareFlags, null_mount: Option<&CStr>) -> rustix::io::Result<()> {
     // SAFETY: open files stay shared.
     #[expect(unsafe_code, reason = "other flags than ours would part threads from their files")]
     unsafe {
         unshare_unsafe(namespaces)?;
     }
     // What the host unmounts is unmounted there too, and nothing comes back.
-    mount_change(c"/", MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC)
+    mount_change(c"/", MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC)?;
+    null_mount.map_or(Ok(()), |target| mount_bind(c"/dev/null", target))
 }
 
-/// Tries it on a thread that ends with it.
-fn can_part() -> bool {
-    let tried = std::thread::spawn(|| part(APART.union(UnshareFlags::NEWNET))).join();
-    match tried {
-        Ok(Ok(())) => true,
-        Ok(Err(error)) => {
-            tracing::warn!(%error, "hypervisors share the node's namespaces, for it cannot make any");
-            false
-        }
-        Err(_) => false,
-    }
+/// On a thread that ends with it.
+fn try_parting(null_mount: Option<CString>) -> io::Result<()> {
+    let all = APART.union(UnshareFlags::NEWNET);
+    let tried = std::thread::spawn(move || part(all, null_mount.as_deref())).join();
+    tried.unwrap_or(Err(rustix::io::Errno::IO)).map_err(|error| {
+        io::Error::other(format!("cannot make namespaces, which needs CAP_SYS_ADMIN: {error}"))
+    })
+}
+
+/// Root of the machine, and not just of a user namespace.
+fn is_root() -> bool {
+    let map = fs::read_to_string("/proc/self/uid_map").unwrap_or_else(|_| "0 0".to_owned());
+    rustix::process::geteuid().is_root() && map.split_whitespace().take(2).eq(["0", "0"])
 }
 
 fn entering(root: &Path) -> OsString {
@@ -174,8 +203,8 @@ fn entering(root: &Path) -> OsString {
     word
 }
 
-/// Makes the root directory; an error says why there can be none here.
-fn build(run_directory: &Path) -> io::Result<PathBuf> {
+/// Makes the root directory. Also returns its `dev/null`, if that is no working device.
+fn build(run_directory: &Path) -> io::Result<(PathBuf, Option<CString>)> {
     if !rustix::process::geteuid().is_root() {
         return Err(io::Error::other("the node is not root"));
     }
@@ -183,21 +212,29 @@ fn build(run_directory: &Path) -> io::Result<PathBuf> {
     if !has_users(&users) {
         return Err(io::Error::other("this user namespace lacks users to run them as"));
     }
+    let needed = CapabilitySet::SYS_CHROOT | CapabilitySet::SETUID | CapabilitySet::SETGID;
+    if !capabilities(None)?.effective.contains(needed) {
+        return Err(io::Error::other("the node lacks CAP_SYS_CHROOT, CAP_SETUID or CAP_SETGID"));
+    }
     let root = run_directory.join("jail");
+    let failed = |error| io::Error::other(format!("cannot make {}: {error}", root.display()));
     for directory in ["", "dev", "etc"].map(|name| root.join(name)) {
-        fs::create_dir_all(&directory)?;
-        readable(&directory, 0o755)?;
+        fs::create_dir_all(&directory)
+            .and_then(|()| readable(&directory, 0o755))
+            .map_err(failed)?;
     }
     let null = root.join("dev/null");
-    let mode = Mode::from_raw_mode(0o666);
-    match mknodat(CWD, &null, FileType::CharacterDevice, mode, makedev(1, 3)) {
+    let make = |kind| mknodat(CWD, &null, kind, Mode::from_raw_mode(0o600), makedev(1, 3));
+    match make(FileType::CharacterDevice).or_else(|_| make(FileType::RegularFile)) {
         Ok(()) | Err(rustix::io::Errno::EXIST) => {}
-        Err(error) => return Err(error.into()),
+        Err(error) => return Err(failed(error.into())),
     }
-    readable(&null, 0o666)?;
-    // A file system may have its devices switched off.
-    fs::File::options().write(true).open(&null)?;
-    Ok(root)
+    let opened = fs::File::options().write(true).open(&null).and_then(|file| file.metadata());
+    if opened.is_ok_and(|metadata| !metadata.is_file()) {
+        readable(&null, 0o666).map_err(failed)?;
+        return Ok((root, None));
+    }
+    Ok((root, Some(CString::new(null.as_os_str().as_bytes())?)))
 }
 
 /// Whatever the node's umask took away.
@@ -220,7 +257,63 @@ mod tests {
     use super::*;
 
     fn jail(root: Option<&str>, words: Words) -> Jail {
-        Jail { root: root.map(PathBuf::from), parts: true, words, cables: Cables::default() }
+        let (root, cables) = (root.map(PathBuf::from), Cables::default());
+        Jail { root, parts: true, null_mount: None, words, cables }
+    }
+
+    /// On a thread with mounts and capabilities of its own. The directory is a tmpfs as systemd's `/run`.
+    fn in_run_without_devices(test: impl FnOnce(&Path) + Send) {
+        assert!(is_root(), "this test needs root");
+        let directory = tempfile::tempdir().unwrap();
+        let run = || {
+            part(UnshareFlags::NEWNS, None).unwrap();
+            let flags = rustix::mount::MountFlags::NODEV;
+            rustix::mount::mount("tmpfs", directory.path(), "tmpfs", flags, None).unwrap();
+            test(directory.path());
+        };
+        std::thread::scope(|scope| scope.spawn(run).join()).unwrap();
+    }
+
+    #[test]
+    fn qemu_is_jailed_on_a_file_system_without_devices() {
+        use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
+        let test = async |run: &Path| {
+            let program = Path::new("qemu-system-x86_64");
+            let version = super::super::version(program).await.unwrap();
+            let jail = Jail::build(run, &version, false, false).unwrap();
+            let entrance = jail.entrance(UserNetwork::Open, Uplink::None, Entrance::default());
+            let words = |listeners: super::super::command_line::Listeners| {
+                let monitor = format!("socket,id=m,fd={},server=on,wait=off", listeners.monitor);
+                let words = format!("-M none -display none -chardev {monitor} -qmp chardev:m");
+                let mut words: Vec<OsString> = words.split(' ').map(OsString::from).collect();
+                jail.enter(&mut words);
+                words
+            };
+            let timeout = std::time::Duration::from_secs(60);
+            let started = super::super::start(program, run, timeout, entrance, vec![], words);
+            let (process, _monitor) = started.await.unwrap();
+            let about = |name| fs::metadata(format!("/proc/{}/{name}", process.pid()));
+            let (own, null, outside) = (about(""), about("root/dev/null"), about("root/usr"));
+            process.end().await;
+            let own = own.unwrap();
+            assert!(own.uid() >= FIRST_USER && own.gid() == GROUP && outside.is_err());
+            assert!(null.unwrap().file_type().is_char_device());
+        };
+        in_run_without_devices(|run| actix_rt::System::new().block_on(test(run)));
+    }
+
+    #[test]
+    fn root_that_cannot_confine_qemu_refuses_unless_it_is_allowed_to() {
+        for right in [CapabilitySet::SYS_ADMIN, CapabilitySet::SYS_CHROOT] {
+            in_run_without_devices(|run| {
+                let mut rights = capabilities(None).unwrap();
+                rights.effective.remove(right);
+                rustix::thread::set_capabilities(None, rights).unwrap();
+                let refusal = Jail::build(run, "7.2", false, false).unwrap_err().to_string();
+                assert!(refusal.contains("CAP_SYS_") && check(run).is_err(), "{refusal}");
+                assert_eq!(Jail::build(run, "7.2", false, true).unwrap().root, None);
+            });
+        }
     }
 
     #[test]

@@ -19,6 +19,7 @@ const UNPACKED_MAX: usize = 512 << 20;
 const LZ4_BLOCK: usize = 8 << 20;
 const LZ4_LEGACY: [u8; 4] = [0x02, 0x21, 0x4c, 0x18];
 const GZIP: [u8; 2] = [0x1f, 0x8b];
+const ZSTD: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];
 /// An ELF note of Xen's: name of 4 bytes, a value of 4 or 8, type 18 is the PVH entry.
 const PVH_NOTES: [[u8; 16]; 2] =
     [*b"\x04\0\0\0\x04\0\0\0\x12\0\0\0Xen\0", *b"\x04\0\0\0\x08\0\0\0\x12\0\0\0Xen\0"];
@@ -95,11 +96,18 @@ fn payload(image: &[u8]) -> Option<&[u8]> {
 }
 
 fn decompress(payload: &[u8]) -> Option<Vec<u8>> {
-    if payload.starts_with(&GZIP) {
+    fn whole(decoder: impl io::Read) -> Option<Vec<u8>> {
         let mut kernel = Vec::new();
-        let decoder = flate2::read::GzDecoder::new(payload);
-        decoder.take(UNPACKED_MAX as u64).read_to_end(&mut kernel).ok()?;
-        return Some(kernel);
+        decoder.take(UNPACKED_MAX as u64).read_to_end(&mut kernel).ok().map(|_| kernel)
+    }
+    if payload.starts_with(&GZIP) {
+        return whole(flate2::read::GzDecoder::new(payload));
+    }
+    if payload.starts_with(&ZSTD) {
+        let mut decoder = ruzstd::decoding::FrameDecoder::new();
+        // Linux is compressed with a window of 128 MiB.
+        decoder.set_max_window_size(UNPACKED_MAX as u64);
+        return whole(ruzstd::decoding::StreamingDecoder::new_with_decoder(payload, decoder).ok()?);
     }
     // Behind the last block stands the unpacked length.
     let mut blocks = payload.strip_prefix(&LZ4_LEGACY)?.split_last_chunk::<4>()?.0;
@@ -191,5 +199,13 @@ mod tests {
         for length in [0x1f1, 0x206, 0x24c, 1024, 1030, whole.len() - 1] {
             assert!(unpack(&whole[..length]).is_none(), "{length} bytes");
         }
+    }
+
+    #[test]
+    fn a_kernel_may_be_compressed_with_zstd() {
+        let level = ruzstd::encoding::CompressionLevel::Fastest;
+        let mut payload = ruzstd::encoding::compress_to_vec(&b"kernel"[..], level);
+        payload.extend(6_u32.to_le_bytes());
+        assert_eq!(decompress(&payload).unwrap(), b"kernel");
     }
 }

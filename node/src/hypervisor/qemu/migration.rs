@@ -9,6 +9,7 @@ use super::mirroring;
 use super::qmp::{Command, Monitor, malformed};
 use super::running::QemuVm;
 use crate::hypervisor::{GuestStream, Mirroring, Mobile, MonitorError};
+use berth_model::handover::MachineModel;
 use berth_model::migration::Progress;
 use berth_model::{Bytes, Timestamp};
 use serde_json::{Value, json};
@@ -84,7 +85,7 @@ pub async fn listen(monitor: &Monitor) -> Result<Box<dyn GuestStream>, MonitorEr
     // Else it would take the disks as soon as it has all, and the source could not go on.
     let capabilities = capabilities(&[("events", true), ("late-block-activate", true)]);
     monitor.execute_all(vec![capabilities, lend]).await?;
-    monitor.execute("migrate-incoming", json!({ "uri": format!("fd:{SOCKET}") })).await?;
+    monitor.execute("migrate-incoming", socket_uri()).await?;
     Ok(ours)
 }
 
@@ -94,6 +95,26 @@ impl Mobile for QemuVm {
         let path = json!({ "path": "/machine/peripheral" });
         let devices = self.monitor().await?.execute("qom-list", path).await?;
         Ok(devices.as_array().into_iter().flatten().any(|device| device["name"] == "balloon"))
+    }
+
+    async fn model(&self) -> Result<Option<MachineModel>, MonitorError> {
+        let monitor = self.monitor().await?;
+        let get = async |path: &Value, property: &str| {
+            monitor.execute("qom-get", json!({ "path": path, "property": property })).await
+        };
+        let kind = get(&"/machine".into(), "type").await?;
+        let machine_type = kind.as_str().and_then(|name| name.strip_suffix("-machine"));
+        let machine_type = machine_type.ok_or_else(|| malformed(&kind.to_string()))?.to_owned();
+        let cpus = monitor.execute("query-cpus-fast", Value::Null).await?;
+        let words = get(&cpus[0]["qom-path"], "feature-words").await?;
+        let word = |word: &Value| {
+            let (leaf, register) =
+                (word["cpuid-input-eax"].as_u64()?, word["cpuid-register"].as_str()?);
+            let subleaf = word["cpuid-input-ecx"].as_u64().unwrap_or(0);
+            Some((format!("{leaf:#x}.{subleaf}.{register}"), word["features"].as_u64()?))
+        };
+        let cpuid = words.as_array().into_iter().flatten().filter_map(word).collect();
+        Ok(Some(MachineModel { machine_type, cpuid }))
     }
 
     async fn send(&self, bandwidth: Option<Bytes>) -> Result<Box<dyn GuestStream>, MonitorError> {
@@ -121,7 +142,7 @@ impl Mobile for QemuVm {
         if copying != Copying::InPasses {
             monitor.execute("stop", Value::Null).await?;
         }
-        monitor.execute("migrate", json!({ "uri": format!("fd:{SOCKET}") })).await?;
+        monitor.execute("migrate", socket_uri()).await?;
         if copying == Copying::Once {
             // It cannot get any further, for nobody reads yet.
             monitor.migration_is("active", SETTLE_LIMIT).await?;
@@ -200,11 +221,16 @@ impl Mobile for QemuVm {
 }
 
 /// Our end, and how QEMU gets the other.
-fn socket() -> Result<(Box<dyn GuestStream>, Command), MonitorError> {
+pub fn socket() -> Result<(Box<dyn GuestStream>, Command), MonitorError> {
     let (ours, theirs) = std::os::unix::net::UnixStream::pair().map_err(MonitorError::Io)?;
     ours.set_nonblocking(true).map_err(MonitorError::Io)?;
     let ours = tokio::net::UnixStream::from_std(ours).map_err(MonitorError::Io)?;
     Ok((Box::new(ours), Command::lend(SOCKET, theirs)))
+}
+
+/// The arguments of `migrate` and `migrate-incoming` for a [`socket`].
+pub fn socket_uri() -> Value {
+    json!({ "uri": format!("fd:{SOCKET}") })
 }
 
 fn capabilities(wanted: &[(&str, bool)]) -> Command {

@@ -8,6 +8,7 @@
 //! | `confinement` | NUMA nodes and control groups of its process |
 //! | `jail` | what its process can reach once a guest runs |
 //! | `cable` | what connects it to the host's switch |
+//! | `nfs` | what lets a jailed process write disks on NFS |
 //! | `delta` | delta disks from blanks |
 //! | `volumes` | disks of volumes: made, grown, and put back |
 //! | `direct` | whether they are written past the host's page cache |
@@ -42,6 +43,7 @@ mod kernel_image;
 mod migration;
 mod mirroring;
 mod nbd;
+mod nfs;
 mod open_disk;
 mod options;
 mod probe;
@@ -55,6 +57,8 @@ mod storage_daemon;
 mod tsc;
 mod volumes;
 
+pub use jail::check as check_jail;
+pub use nfs::check_writes;
 pub use options::{AcceleratorChoice, QemuOptions};
 pub(crate) use process::found as find_process;
 pub(crate) use volumes::{from_raw, number_of, revert, snapshots};
@@ -73,7 +77,7 @@ use confinement::Binding;
 use jail::Jail;
 use qmp::Monitor;
 use running::QemuVm;
-use start::{distrust, fit, go_on, in_use, launch, not_bound, start};
+use start::{distrust, fit, go_on, in_use, launch, not_bound, require_base, share_disks, start};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -99,7 +103,9 @@ pub struct Qemu {
 
 impl Qemu {
     /// Asks QEMU what it is, and finds out how guests are executed.
-    pub async fn open(options: QemuOptions) -> Result<Arc<Qemu>, LaunchError> {
+    pub async fn open(mut options: QemuOptions) -> Result<Arc<Qemu>, LaunchError> {
+        // `berth assets` points a link at new assets; kernel and initramfs must stay a pair until the next node.
+        options.assets = options.assets.canonicalize().unwrap_or(options.assets);
         if options.taps {
             cable::try_tap()?;
         }
@@ -107,9 +113,11 @@ impl Qemu {
         let initramfs = asset(&options.assets, "initramfs", "initramfs.img")?;
         let version = version(&options.program).await?;
         let machine_type = newest_q35(&options.program).await?;
+        let jail = options.jail(&version)?;
         let mut machine = Machine {
             machine_type,
             accelerator: Accelerator::Tcg,
+            unpacked_kernel: unpacked(&options, kernel.clone()).await,
             kernel,
             initramfs,
             tsc_khz: None,
@@ -119,17 +127,19 @@ impl Qemu {
         machine.accelerator = match options.accelerator {
             AcceleratorChoice::Kvm => Accelerator::Kvm,
             AcceleratorChoice::Tcg => Accelerator::Tcg,
-            AcceleratorChoice::Probe => probe::accelerator(&options, &machine, &version).await,
+            AcceleratorChoice::Probe => {
+                probe::accelerator(&options, &machine, &jail, &version).await
+            }
         };
         if machine.accelerator == Accelerator::Tcg {
-            machine.kernel = unpacked(&options, machine.kernel).await;
+            machine.kernel = machine.unpacked_kernel.clone();
         }
         machine.tsc_khz = tsc::measure_khz().await;
         let cpu = host_cpu::probe(&options.program, machine.accelerator).await?;
         tracing::info!(%version, ?machine, ?cpu, "hypervisor is ready");
         let boots = Arc::new(Semaphore::new(boots_at_once(machine.accelerator)));
-        let (program, makers) = (options.program.clone(), options.makers());
-        let (jail, mut clones) = (options.jail(&version), options.clones.clone());
+        options.makers().sweep();
+        let mut clones = options.clones.clone();
         if let Some(usual) = clones.usual.as_mut().filter(|usual| usual.cpu_model == AUTO) {
             let last = std::fs::read_to_string(options.state_directory.join(CPU_MODEL_FILE));
             let last = last.ok().filter(|model| !model.is_empty());
@@ -137,7 +147,7 @@ impl Qemu {
         }
         storage_daemon::sweep(options.run_directory()).await;
         let clones =
-            Clones::open(program, machine.clone(), &version, makers, jail.clone(), clones).await?;
+            Clones::open(&options, machine.clone(), &version, jail.clone(), clones).await?;
         Ok(Arc::new(Qemu { options, version, machine, cpu, boots, jail, clones }))
     }
     /// Waits until nothing more is to be made ahead; for tests and tools.
@@ -145,14 +155,20 @@ impl Qemu {
         self.clones.stocked().await;
     }
 
-    async fn begin(&self, plan: &LaunchPlan, beginning: Beginning) -> Result<QemuVm, LaunchError> {
-        let (machine, own) = (&self.machine, self.cpu.level);
+    async fn begin(
+        &self,
+        machine: &Machine,
+        plan: &LaunchPlan,
+        beginning: Beginning,
+    ) -> Result<QemuVm, LaunchError> {
+        let own = self.cpu.level;
         if let Some(needed) = CpuLevel::named(&plan.cpu_model).filter(|needed| *needed > own) {
             let last_words = format!("the guest's CPU is {needed}, and this host has only {own}");
             return Err(LaunchError::NotStarted { last_words });
         }
         let volumes = plan.volumes.iter().map(VolumeDisk::path);
         distrust([plan.delta.clone()].into_iter().chain(volumes).collect()).await?;
+        share_disks(plan).await?;
         let direct = direct::of(&plan.volumes).await?;
         if !plan.volumes.is_empty() {
             open_disk::link_spool(&plan.datastore, &plan.run_directory).await?;
@@ -162,9 +178,9 @@ impl Qemu {
         let uplink = Uplink::of(&plan.network);
         let binding = Binding::to(&plan.numa)?;
         let overhead = crate::facts::overhead(machine.accelerator);
-        let (mut entrance, hold) =
+        let (entrance, hold) =
             self.options.confiner.confine(plan, overhead, binding.as_ref()).await?;
-        entrance.apart = self.jail.apart(machine.user_network, uplink);
+        let entrance = self.jail.entrance(machine.user_network, uplink, entrance);
         let (program, run_directory) = (&self.options.program, &plan.run_directory);
         let cloned = match beginning {
             Beginning::Boot => {
@@ -190,8 +206,8 @@ impl Qemu {
                 return Err(error);
             }
         };
-        let confined = (entrance, hold);
-        let vm = launch(program, run_directory, MONITOR_LIMIT, confined, files, |listeners| {
+        let (confined, timeout) = ((entrance, hold), self.options.monitor_timeout());
+        let vm = launch(program, run_directory, timeout, confined, files, |listeners| {
             let mut words =
                 command_line::words_from(beginning, machine, plan, &direct, &wire, listeners);
             self.jail.enter(&mut words);
@@ -254,9 +270,7 @@ impl Hypervisor for Qemu {
             let path = self.machine.kernel.clone();
             return Err(LaunchError::AssetMissing { what: "kernel", path });
         }
-        if !plan.base.exists() {
-            return Err(LaunchError::BaseMissing(plan.base.clone()));
-        }
+        require_base(plan).await?;
         let makers = self.options.makers();
         volumes::make(&makers, &plan.volumes).await?;
         delta::make(&makers, &plan.datastore, &plan.delta, plan.delta_size).await
@@ -268,7 +282,7 @@ impl Hypervisor for Qemu {
     }
 
     async fn launch(&self, plan: &LaunchPlan) -> Result<Arc<dyn RunningVm>, LaunchError> {
-        let vm = self.begin(plan, Beginning::Boot).await?;
+        let vm = self.begin(&self.machine, plan, Beginning::Boot).await?;
         let file = self.options.state_directory.join(CPU_MODEL_FILE);
         if std::fs::read_to_string(&file).ok().as_ref() != Some(&plan.cpu_model) {
             // Without it, the next node may prepare a template that nobody uses.
@@ -286,12 +300,24 @@ impl Hypervisor for Qemu {
     }
 
     async fn receive(&self, plan: &LaunchPlan, balloon: bool) -> Result<Awaiting, LaunchError> {
-        if !plan.base.exists() {
-            return Err(LaunchError::BaseMissing(plan.base.clone()));
+        self.receive_as(plan, balloon, &self.machine.machine_type).await
+    }
+
+    async fn receive_as(
+        &self,
+        plan: &LaunchPlan,
+        balloon: bool,
+        machine_type: &str,
+    ) -> Result<Awaiting, LaunchError> {
+        if berth_model::migration::q35_version(machine_type).is_none() {
+            let last_words = format!("{machine_type:?} is not a q35 machine type");
+            return Err(LaunchError::NotStarted { last_words });
         }
+        require_base(plan).await?;
+        let machine = Machine { machine_type: machine_type.to_owned(), ..self.machine.clone() };
         let marked = migration::mark_awaiting(&plan.run_directory);
         marked.map_err(LaunchError::io("write into", &plan.run_directory))?;
-        let vm = self.begin(plan, Beginning::Arrival { balloon }).await?;
+        let vm = self.begin(&machine, plan, Beginning::Arrival { balloon }).await?;
         match async { migration::listen(&vm.monitor().await?).await }.await {
             Ok(state) => Ok(Awaiting { machine: Arc::new(vm), state }),
             Err(error) => {
@@ -384,7 +410,8 @@ fn asset(assets: &Path, what: &'static str, name: &str) -> Result<PathBuf, Launc
     if path.is_file() { Ok(path) } else { Err(LaunchError::AssetMissing { what, path }) }
 }
 
-async fn version(program: &Path) -> Result<String, LaunchError> {
+/// Such as `7.2.22`.
+pub async fn version(program: &Path) -> Result<String, LaunchError> {
     let said = program::output(program, "qemu-system-x86", ["--version"]).await?;
     let said = String::from_utf8_lossy(&said);
     // `QEMU emulator version 7.2.22 (Debian …)`
@@ -431,6 +458,6 @@ mod tests {
         let text = Qemu::open(options).await.unwrap_err().to_string();
         let path = directory.path().join("vmlinuz");
         assert!(text.contains(&path.display().to_string()), "{text}");
-        assert!(text.contains("cargo xtask assets"), "{text}");
+        assert!(text.contains("berth assets"), "{text}");
     }
 }

@@ -51,7 +51,7 @@ pub struct QemuDisk {
 #[derive(Debug)]
 pub enum Process {
     Machine { image_tool: PathBuf },
-    Daemon(Daemon),
+    Daemon(Box<Daemon>),
 }
 
 #[async_trait::async_trait]
@@ -384,6 +384,7 @@ async fn new_disk(image_tool: &Path, path: &Path, size: Bytes) -> Result<File, L
     let words = words.into_iter().chain([path.as_os_str(), size.as_ref()]);
     let made = program::output(image_tool, "qemu-utils", words).await;
     made.map_err(|error| delta::full(error, path))?;
+    super::start::share(vec![path.to_owned()]).await?;
     let file = tokio::fs::File::options().read(true).write(true).open(path).await;
     Ok(file.map_err(LaunchError::io("open", path))?.into_std().await)
 }

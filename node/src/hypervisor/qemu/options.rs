@@ -1,6 +1,6 @@
 //! What an operator decides about QEMU on a host.
 
-use super::super::Deadlines;
+use super::super::{Deadlines, LaunchError};
 use super::clones::ClonesOptions;
 use super::command_line::UserNetwork;
 use super::confinement::Confiner;
@@ -9,6 +9,7 @@ use super::jail::Jail;
 use crate::output::syslog::SyslogOptions;
 use berth_model::Bytes;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 /// What an operator decides about QEMU on a host.
 #[derive(Clone, Debug)]
@@ -33,6 +34,8 @@ pub struct QemuOptions {
     pub syslog: SyslogOptions,
     pub confiner: Confiner,
     pub clones: ClonesOptions,
+    /// A node that is root runs QEMU also where it cannot set up all of the jail.
+    pub allow_unconfined: bool,
 }
 
 impl QemuOptions {
@@ -60,13 +63,20 @@ impl QemuOptions {
             syslog: SyslogOptions::default(),
             confiner: Confiner::without_groups(),
             clones,
+            allow_unconfined: false,
         }
     }
 }
 
 impl QemuOptions {
-    pub(super) fn jail(&self, version: &str) -> Jail {
-        Jail::build(self.run_directory(), version, self.taps)
+    pub(super) fn jail(&self, version: &str) -> Result<Jail, LaunchError> {
+        let jail = Jail::build(self.run_directory(), version, self.taps, self.allow_unconfined);
+        jail.map_err(LaunchError::Unconfined)
+    }
+
+    /// How long a QEMU that was just started may take to answer on its monitor.
+    pub(super) fn monitor_timeout(&self) -> Duration {
+        super::MONITOR_LIMIT.max(self.deadlines.boot / 6)
     }
 
     /// Where run directories lie, among others.
@@ -75,7 +85,11 @@ impl QemuOptions {
     }
 
     pub(super) fn makers(&self) -> delta::Makers {
-        delta::Makers { image_tool: self.image_tool.clone(), format_tool: self.format_tool.clone() }
+        delta::Makers {
+            image_tool: self.image_tool.clone(),
+            format_tool: self.format_tool.clone(),
+            scratch: self.state_directory.clone(),
+        }
     }
 }
 

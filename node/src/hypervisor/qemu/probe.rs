@@ -5,7 +5,9 @@
 //! is kept only once it was heard twice, as a busy machine may miss the limit. Does not: tell why KVM does
 //! not work.
 
-use super::command_line::{self, Machine};
+use super::command_line::{self, Machine, Uplink};
+use super::confinement::Hold;
+use super::jail::Jail;
 use super::{QemuOptions, launch, process};
 use crate::hypervisor::RunningVm as _;
 use berth_model::guest::{GuestToHost, PROTOCOL_MAX, PROTOCOL_MIN};
@@ -16,7 +18,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-/// With the hardware's help the agent answers in well under one second.
+/// With the hardware's help the agent answers in well under one second. A longer boot deadline makes it longer.
 const LIMIT: Duration = Duration::from_secs(5);
 const FILE: &str = "accelerator.json";
 /// So many probes fail before KVM counts as broken.
@@ -67,7 +69,12 @@ struct Stamp {
     modified_s: i64,
 }
 
-pub async fn accelerator(options: &QemuOptions, machine: &Machine, version: &str) -> Accelerator {
+pub async fn accelerator(
+    options: &QemuOptions,
+    machine: &Machine,
+    jail: &Jail,
+    version: &str,
+) -> Accelerator {
     if std::fs::File::options().read(true).write(true).open("/dev/kvm").is_err() {
         return Accelerator::Tcg;
     }
@@ -83,7 +90,7 @@ pub async fn accelerator(options: &QemuOptions, machine: &Machine, version: &str
     let accelerator = match decided {
         Some(accelerator) => accelerator,
         None => {
-            let works = boots_under_kvm(options, machine).await;
+            let works = boots_under_kvm(options, machine, jail).await;
             let finding = Finding::next(before, grounds, works);
             if let Err(error) = keep(&file, &finding) {
                 // It costs a few seconds at the next start, no more.
@@ -102,16 +109,23 @@ pub async fn accelerator(options: &QemuOptions, machine: &Machine, version: &str
     accelerator
 }
 
-async fn boots_under_kvm(options: &QemuOptions, machine: &Machine) -> bool {
+async fn boots_under_kvm(options: &QemuOptions, machine: &Machine, jail: &Jail) -> bool {
     let run_directory =
         options.state_directory.join(format!("probe.{}", crate::randomness::word()));
     let answered = async {
         std::fs::create_dir_all(&run_directory).ok()?;
         let machine = Machine { accelerator: Accelerator::Kvm, ..machine.clone() };
-        let free = Default::default();
-        let words = |listeners| command_line::probe_words(&machine, listeners);
-        let vm = launch(&options.program, &run_directory, LIMIT, free, vec![], words).await.ok()?;
-        let heard = tokio::time::timeout(LIMIT, agent_answers(&vm)).await.is_ok_and(|heard| heard);
+        let entrance = jail.entrance(machine.user_network, Uplink::None, Default::default());
+        let words = |listeners| {
+            let mut words = command_line::probe_words(&machine, listeners);
+            jail.enter(&mut words);
+            words
+        };
+        let (confined, limit) =
+            ((entrance, Hold::default()), LIMIT.max(options.deadlines.boot / 12));
+        let vm =
+            launch(&options.program, &run_directory, limit, confined, vec![], words).await.ok()?;
+        let heard = tokio::time::timeout(limit, agent_answers(&vm)).await.is_ok_and(|heard| heard);
         vm.power_off().await;
         vm.ended().await;
         heard.then_some(())

@@ -124,7 +124,7 @@ pub fn spawn(
             let _ = rustix::thread::disable_transparent_huge_pages(true);
         }
         if let Some(namespaces) = entrance.apart
-            && let Err(error) = super::jail::part(namespaces)
+            && let Err(error) = super::jail::part(namespaces, entrance.null_mount.as_deref())
         {
             rustix::io::write(&tell, &[PART])?;
             return Err(error.into());
@@ -164,7 +164,11 @@ pub fn spawn(
         }
     })?;
     // Not waited for by pid but through the pidfd, as is a process that an earlier node started.
-    Ok(Process::open(child.id())?)
+    let process = Process::open(child.id())?;
+    // It must not inherit the node's protection from the OOM killer. Raising the score needs no right, and
+    // fails only if the process has ended.
+    let _ = process.matter();
+    Ok(process)
 }
 
 /// Has the calling thread, and every program that it starts, give up all other rights for good.
@@ -215,7 +219,10 @@ pub fn found(run_directory: &Path, name: &str) -> io::Result<Option<(u32, OwnedF
     // The handle first: from then on the pid cannot come to mean another process unnoticed.
     let handle = match handle_of(pid) {
         Ok(handle) => handle,
-        Err(rustix::io::Errno::SRCH) => return Ok(None),
+        // The other two: it is being reaped, or the number is a thread's by now.
+        Err(rustix::io::Errno::SRCH | rustix::io::Errno::INVAL | rustix::io::Errno::NOENT) => {
+            return Ok(None);
+        }
         Err(error) => return Err(error.into()),
     };
     let command_line = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
@@ -301,10 +308,11 @@ impl Process {
         }
     }
 
-    /// From now on its memory is as dear as that of any other child of this node.
+    /// From now on the OOM killer treats it as the node, but never spares it more than an ordinary process.
     pub fn matter(&self) -> io::Result<()> {
-        let (own, path) = (fs::read(oom_score(std::process::id()))?, oom_score(self.pid));
-        if fs::read(&path)? == own { Ok(()) } else { fs::write(path, own) }
+        let own = fs::read_to_string(oom_score(std::process::id()))?;
+        let (wanted, path) = (if own.starts_with('-') { "0\n" } else { &own }, oom_score(self.pid));
+        if fs::read_to_string(&path)? == wanted { Ok(()) } else { fs::write(path, wanted) }
     }
 
     pub fn signal(&self, signal: Signal) -> io::Result<()> {

@@ -11,7 +11,7 @@ use crate::hypervisor::MonitorError;
 use berth_model::Timestamp;
 use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags};
 use serde_json::{Value, json};
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::io::IoSlice;
 use std::mem::MaybeUninit;
 use std::os::fd::{AsFd as _, OwnedFd};
@@ -86,6 +86,7 @@ pub struct Monitor {
     shutdown: watch::Receiver<Option<Shutdown>>,
     migration: watch::Receiver<String>,
     halted_at: watch::Receiver<Timestamp>,
+    failed_disks: watch::Receiver<BTreeSet<String>>,
 }
 
 /// Who ended the machine, as QEMU says before its process ends.
@@ -121,9 +122,10 @@ impl Monitor {
         let (lines, write) = greeted.await.map_err(|_| MonitorError::Silent(limit))??;
         let (commands, orders) = mpsc::channel(16);
         let (heard, shutdown, migration) = Heard::new();
-        let halted_at = heard.halted_at.subscribe();
+        let (halted_at, failed_disks) =
+            (heard.halted_at.subscribe(), heard.failed_disks.subscribe());
         tokio::spawn(serve(lines, write, orders, heard));
-        Ok(Monitor { commands, shutdown, migration, halted_at })
+        Ok(Monitor { commands, shutdown, migration, halted_at, failed_disks })
     }
 
     /// Executes one command.
@@ -201,6 +203,11 @@ impl Monitor {
         *self.halted_at.borrow()
     }
 
+    /// The block nodes that have answered with `EIO` or `ESTALE` since this connection was made.
+    pub fn failed_disks(&self) -> BTreeSet<String> {
+        self.failed_disks.borrow().clone()
+    }
+
     /// What the machine does, in QEMU's words: `running`, `paused`, `io-error`, and more.
     pub async fn status(&self) -> Result<String, MonitorError> {
         status(&self.execute("query-status", Value::Null).await?)
@@ -252,6 +259,7 @@ struct Heard {
     shutdown: watch::Sender<Option<Shutdown>>,
     migration: watch::Sender<String>,
     halted_at: watch::Sender<Timestamp>,
+    failed_disks: watch::Sender<BTreeSet<String>>,
 }
 
 impl Heard {
@@ -259,7 +267,8 @@ impl Heard {
         let (shutdown, ended) = watch::channel(None);
         let (migration, moved) = watch::channel(String::new());
         let halted_at = watch::Sender::new(Timestamp(0));
-        (Heard { waiting: VecDeque::new(), shutdown, migration, halted_at }, ended, moved)
+        let (waiting, failed_disks) = Default::default();
+        (Heard { waiting, shutdown, migration, halted_at, failed_disks }, ended, moved)
     }
 
     fn hear(&mut self, mut line: Value) {
@@ -283,6 +292,12 @@ impl Heard {
         if name == "SHUTDOWN" {
             let by_guest = event.pointer("/data/guest").and_then(Value::as_bool);
             self.shutdown.send_replace(Some(Shutdown { by_guest: by_guest == Some(true) }));
+        } else if name == "BLOCK_IO_ERROR" {
+            let reason = event["data"]["reason"].as_str();
+            if matches!(reason, Some("Input/output error" | "Stale file handle")) {
+                let node = event["data"]["node-name"].as_str().unwrap_or_default();
+                self.failed_disks.send_modify(|all| all.extend([node.to_owned()]));
+            }
         } else if name == "STOP" {
             let part = |name: &str| event["timestamp"][name].as_u64().unwrap_or(0);
             let at =
@@ -496,5 +511,18 @@ mod parsers {
                 }
             }
         });
+    }
+
+    #[test]
+    fn a_full_disk_has_not_failed() {
+        let failed = |reason: &str| {
+            let (mut heard, ..) = Heard::new();
+            heard.hear(
+                json!({"event": "BLOCK_IO_ERROR", "data": {"reason": reason, "node-name": "v1"}}),
+            );
+            heard.failed_disks.borrow().contains("v1")
+        };
+        let reasons = ["No space left on device", "Input/output error", "Stale file handle"];
+        assert_eq!(reasons.map(failed), [false, true, true]);
     }
 }

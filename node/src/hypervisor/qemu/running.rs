@@ -5,10 +5,10 @@ use super::confinement::Hold;
 use super::open_disk::{self, QemuDisk};
 use super::process::{self, Process};
 use super::qmp::Monitor;
-use super::{MONITOR_LIMIT, cable, program, sockets, volumes};
+use super::{MONITOR_LIMIT, cable, nfs, program, sockets, volumes};
 use crate::hypervisor::{
-    CONSOLE_FILE, Ended, GuestStream, MonitorError, OpenDisk, ProcessUsage, RunningVm, VolumeDisk,
-    until_ended,
+    CONSOLE_FILE, Ended, GuestStream, LaunchPlan, MonitorError, OpenDisk, ProcessUsage, RunningVm,
+    VolumeDisk, until_ended,
 };
 use berth_model::{Bytes, VolumeId};
 use rustix::process::Signal;
@@ -32,6 +32,8 @@ pub struct QemuVm {
     cable: Option<String>,
     /// See [`QemuDisk::server`].
     server: Arc<Mutex<()>>,
+    /// Held by the thread that looks at a failed disk, which blocks while its server hangs.
+    disk_check: Arc<Mutex<()>>,
 }
 
 impl QemuVm {
@@ -67,6 +69,7 @@ impl QemuVm {
             image_tool: "qemu-img".into(),
             cable: cable::word_in(run_directory),
             server: Arc::default(),
+            disk_check: Arc::default(),
         }
     }
 
@@ -155,6 +158,28 @@ impl RunningVm for QemuVm {
             open_disk::unstall(&monitor).await?;
         }
         Ok(stalled)
+    }
+
+    async fn has_lost_disk(&self, plan: &LaunchPlan) -> bool {
+        let failed = self.monitor().await.map(|monitor| monitor.failed_disks()).unwrap_or_default();
+        let places = |node: &String| match plan
+            .volumes
+            .iter()
+            .find(|disk| node.starts_with(&disk.volume.id.serial()))
+        {
+            Some(disk) => vec![disk.directory.clone()],
+            None => vec![plan.base.clone(), plan.datastore.clone()],
+        };
+        let places: Vec<PathBuf> = failed.iter().flat_map(places).collect();
+        if places.is_empty() {
+            return false;
+        }
+        let Ok(turn) = self.disk_check.clone().try_lock_owned() else { return false };
+        let any = tokio::task::spawn_blocking(move || {
+            let _turn = turn;
+            places.iter().any(|place| nfs::holds(place))
+        });
+        any.await.unwrap_or(false)
     }
 
     async fn pause(&self) -> Result<(), MonitorError> {

@@ -6,7 +6,7 @@ use super::confinement::{Binding, Entrance, Hold};
 use super::process::{self, Process, SpawnError};
 use super::qmp::Monitor;
 use super::running::QemuVm;
-use super::{delta, program, sockets, volumes};
+use super::{delta, nfs, program, sockets, volumes};
 use crate::qcow2;
 use std::ffi::OsString;
 use std::os::fd::{AsRawFd as _, OwnedFd};
@@ -104,6 +104,27 @@ pub(super) async fn distrust(disks: Vec<PathBuf>) -> Result<(), LaunchError> {
         })
     };
     delta::off_thread(&first, look).await
+}
+
+/// Lets a jailed QEMU write the disks of `plan` that it is to write.
+pub(super) async fn share_disks(plan: &LaunchPlan) -> Result<(), LaunchError> {
+    let written = plan.volumes.iter().filter(|disk| disk.writes).map(VolumeDisk::path);
+    share(written.chain([plan.delta.clone()]).collect()).await
+}
+
+pub(super) async fn share(disks: Vec<PathBuf>) -> Result<(), LaunchError> {
+    let first = disks.first().cloned().unwrap_or_default();
+    let share = move || {
+        disks.iter().try_for_each(|disk| nfs::share(disk).map_err(LaunchError::io("write", disk)))
+    };
+    delta::off_thread(&first, share).await
+}
+
+pub(super) async fn require_base(plan: &LaunchPlan) -> Result<(), LaunchError> {
+    let base = plan.base.clone();
+    let look =
+        move || if nfs::exists(&base) { Ok(()) } else { Err(LaunchError::BaseMissing(base)) };
+    delta::off_thread(&plan.base, look).await
 }
 
 /// Gives volumes the sizes that they got while nobody had them, and holds the virtual CPUs where their

@@ -78,7 +78,7 @@ pub async fn open(
         run_directory: directory,
         serial: disk.volume.id.serial(),
         server: Default::default(),
-        process: Process::Daemon(daemon),
+        process: Process::Daemon(Box::new(daemon)),
     })
 }
 
@@ -146,7 +146,7 @@ mod tests {
         let groups = Arc::new(Groups::open(&groups).unwrap());
         let mut options = QemuOptions::new(PathBuf::new(), root.path().into());
         options.confiner = Confiner::new(Ok(groups.clone()), None);
-        let jail = options.jail("7.2");
+        let jail = options.jail("7.2").unwrap();
         let disk = volumes::disk(root.path(), 1, Bytes::mib(16));
         fs::create_dir_all(&disk.directory).unwrap();
         for closes in [true, false] {

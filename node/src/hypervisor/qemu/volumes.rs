@@ -17,7 +17,6 @@ use crate::datastore::sync_directory;
 use crate::hypervisor::{LaunchError, MonitorError, VolumeDisk};
 use berth_model::{VolumeSnapshot, VolumeState};
 use serde_json::{Value, json};
-use std::fs;
 use std::io;
 use std::path::Path;
 
@@ -30,7 +29,7 @@ pub async fn make(makers: &Makers, disks: &[VolumeDisk]) -> Result<(), LaunchErr
         let path = disk.path();
         match disk.volume.state {
             VolumeState::Planned => make_one(makers, disk, &path).await?,
-            VolumeState::Ready | VolumeState::Removing if delta::is_there(&path)? => {}
+            VolumeState::Ready | VolumeState::Removing if delta::exists(&path).await? => {}
             VolumeState::Ready | VolumeState::Removing => {
                 return Err(LaunchError::VolumeMissing { name: disk.volume.name.clone(), path });
             }
@@ -41,7 +40,7 @@ pub async fn make(makers: &Makers, disks: &[VolumeDisk]) -> Result<(), LaunchErr
 
 /// Also finishes what a start that was cut short has left.
 async fn make_one(makers: &Makers, disk: &VolumeDisk, path: &Path) -> Result<(), LaunchError> {
-    let made = if delta::is_there(path)? { Ok(()) } else { fill(makers, disk, path).await };
+    let made = if delta::exists(path).await? { Ok(()) } else { fill(makers, disk, path).await };
     delta::tidy(path, made).await?;
     // The fleet will soon count on it, also after a loss of power.
     let directory = disk.directory.clone();
@@ -58,10 +57,10 @@ async fn fill(makers: &Makers, disk: &VolumeDisk, path: &Path) -> Result<(), Lau
     // Of `<datastore>/volumes/<folder>/<id>`.
     let datastore = disk.directory.ancestors().nth(3).unwrap_or(&disk.directory);
     let blanks = datastore.join("blanks");
-    fs::create_dir_all(&blanks).map_err(LaunchError::io("make directory", &blanks))?;
+    tokio::fs::create_dir_all(&blanks).await.map_err(LaunchError::io("make directory", &blanks))?;
     // Earlier releases made `volume-<bytes>.qcow2`, which has a `lost+found`.
     let blank = blanks.join(format!("empty-{LABEL}-{}.qcow2", size.0));
-    if !delta::is_there(&blank)? {
+    if !delta::exists(&blank).await? {
         delta::make_file_system(makers, &blank, size, LABEL).await?;
     }
     delta::copy(blank, path).await
@@ -156,6 +155,7 @@ mod tests {
         Bytes, DatastoreId, EndpointId, Epoch, Meta, Timestamp, Volume, VolumeId, VolumePlace,
     };
     use std::ffi::OsStr;
+    use std::fs;
 
     /// Of a new volume, for a container VM that writes it.
     pub fn disk(datastore: &Path, number: u8, size: Bytes) -> VolumeDisk {
@@ -187,7 +187,11 @@ mod tests {
     }
 
     async fn check(disk: &VolumeDisk) -> Result<(), LaunchError> {
-        let makers = Makers { image_tool: "qemu-img".into(), format_tool: "mkfs.ext4".into() };
+        let makers = Makers {
+            image_tool: "qemu-img".into(),
+            format_tool: "mkfs.ext4".into(),
+            scratch: "".into(),
+        };
         fs::create_dir_all(&disk.directory).unwrap();
         make(&makers, std::slice::from_ref(disk)).await
     }

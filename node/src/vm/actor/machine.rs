@@ -358,13 +358,24 @@ impl VmActor {
         if !matches!(*self.whereabouts.borrow(), Whereabouts::Here) {
             return;
         }
+        let (asked, plan) = (machine.clone(), self.plan.clone());
+        let lost = async move { asked.has_lost_disk(&plan).await };
+        context.spawn(lost.into_actor(self).map(|is_lost, actor, context| {
+            if is_lost {
+                let container = actor.settings.container;
+                tracing::error!(%container, "a disk on NFS fails with I/O errors, as after its locks \
+                    have expired; the VM is restarted");
+                actor.event(Event::Machine(Machine::LostDisk), context);
+            }
+        }));
         let unstall = async move { machine.unstall().await };
         context.spawn(unstall.into_actor(self).map(|stalled, actor, context| {
             if matches!(stalled, Ok(true)) {
                 let (container, directory) =
                     (actor.settings.container, actor.settings.directory.display());
                 tracing::warn!(%container, %directory, "container VM halted because its disk could \
-                    not be written; is its datastore full? it tries again");
+                    not be written; check its datastore's free space, and run `berth doctor`; it \
+                    tries again");
                 actor.metrics.stalled();
                 // Its clock stood still.
                 actor.say(guest_link::time(), context);

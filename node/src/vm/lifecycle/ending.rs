@@ -16,7 +16,8 @@ pub(super) fn ending(cause: Cause, event: Event, now: Timestamp) -> Step {
             | Cause::LogOverflow
             | Cause::Broken(_)
             | Cause::Vanished { .. }
-            | Cause::LostWithHost => seek(cause, last_words),
+            | Cause::LostWithHost
+            | Cause::LostDisk => seek(cause, last_words),
         },
         // It came to its own end while the power went off.
         Event::Agent(Agent::ProcessExited(exit)) => {

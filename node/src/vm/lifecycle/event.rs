@@ -69,6 +69,8 @@ pub enum Machine {
     LogOverflow,
     /// What the process said last did not get into the log.
     OutputLost,
+    /// See `RunningVm::has_lost_disk`.
+    LostDisk,
     Gone {
         last_words: String,
     },

@@ -59,6 +59,7 @@ pub(super) fn running(
             seek(Cause::Vanished { started: true }, last_words)
         }
         Event::Machine(Machine::Executing(true)) => power_off(Cause::Silent),
+        Event::Machine(Machine::LostDisk) => power_off(Cause::LostDisk),
         Event::Machine(Machine::LogOverflow) => power_off(Cause::LogOverflow),
         Event::Agent(Agent::ProcessExited(exit)) => power_off(Cause::Known(exited(exit, now))),
         Event::Agent(Agent::Silent) => {

@@ -47,6 +47,8 @@ pub enum Cause {
     },
     /// The machine was already gone when this node adopted the run.
     LostWithHost,
+    /// Its open disks cannot be used any more.
+    LostDisk,
 }
 
 /// Of a container whose end nobody saw.
@@ -74,7 +76,8 @@ impl Cause {
             | Cause::LogOverflow
             | Cause::Broken(_)
             | Cause::Vanished { .. }
-            | Cause::LostWithHost => exit,
+            | Cause::LostWithHost
+            | Cause::LostDisk => exit,
         }
     }
 
@@ -103,6 +106,9 @@ impl Cause {
                     exit: Exit::lost_with_host(),
                     finished_at: now,
                 };
+            }
+            Cause::LostDisk => {
+                return Verdict { kind: Kind::Exited, exit: Exit::lost_disk(), finished_at: now };
             }
             Cause::Ordered { code, started: true } => (Kind::Exited, code, String::new()),
             Cause::Ordered { code, started: false } => {

@@ -11,7 +11,7 @@ use crate::vm::VmSettings;
 use crate::vm::records::{self, off_thread};
 use crate::volumes::twins::Twin;
 use berth_model::DatastoreId;
-use berth_model::handover::{AgentLink, Handover, Offer, Shape};
+use berth_model::handover::{AgentLink, Handover, MachineModel, Offer, Shape};
 use berth_model::migration::MigrationCost;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -63,9 +63,11 @@ impl Receiving {
         off_thread(keep).await.map_err(unkept)?;
         let opened = self.passages.open(settings.container, party.part.clone());
         let conduit = party.conduit.insert(opened);
-        let Handover::Offer(offer) = self.patience.during(conduit.hear()).await? else {
-            return Err(out_of_turn());
-        };
+        let (mut heard, mut model) = (self.patience.during(conduit.hear()).await?, None);
+        if let Handover::Model(named) = heard {
+            (heard, model) = (self.patience.during(conduit.hear()).await?, Some(named));
+        }
+        let Handover::Offer(offer) = heard else { return Err(out_of_turn()) };
         let Offer { shape, started_at, log_credit } = *offer;
         party.log_credit = log_credit;
         records::save_shape(&settings.run_directory, &shape).map_err(unkept)?;
@@ -79,13 +81,27 @@ impl Receiving {
         unpacking.make_disks(self.hypervisor.as_ref(), &plan).await?;
         let admission = crate::keeper::admit(&settings).await.map_err(|error| error.to_string())?;
         // Not given up half way, or nobody would have the machine.
-        let awaiting = self.hypervisor.receive(&plan, shape.balloon).await;
+        let awaiting = match &model {
+            Some(model) => {
+                self.hypervisor.receive_as(&plan, shape.balloon, &model.machine_type).await
+            }
+            None => self.hypervisor.receive(&plan, shape.balloon).await,
+        };
         drop(admission);
         let Awaiting { machine, state } =
             awaiting.map_err(|error| format!("the target's machine did not start: {error}"))?;
         party.machine = Some(machine.clone());
+        if let Some(model) = model {
+            require_cpu(&model, machine.as_ref()).await?;
+        }
         let (cost, link) =
             self.patience.during(fill(conduit, machine.as_ref(), state, unpacking)).await?;
+        // QEMU opened the log before the source's last output, and would append at the size of then.
+        let reopened = async {
+            let pushed = super::sending::push(&settings).await;
+            pushed.map_err(|error| format!("the target's datastore failed: {error}"))
+        };
+        self.patience.during(reopened).await?;
         (party.cost, party.link) = (cost, Some(link));
         Ok(())
     }
@@ -103,6 +119,18 @@ impl Receiving {
         }
         let Shape { vcpus, memory, cpu_model, .. } = shape.clone();
         Ok(LaunchPlan { vcpus, memory, cpu_model, ..plan })
+    }
+}
+
+/// QEMU leaves out the features of a named CPU model, or of `host`, that this host lacks.
+async fn require_cpu(source: &MachineModel, machine: &dyn RunningVm) -> Result<(), String> {
+    let own = machine.model().await.map_err(|error| format!("the target's machine: {error}"))?;
+    match own.as_ref().and_then(|own| source.missing_in(own)) {
+        None => Ok(()),
+        Some((register, bits)) => Err(format!(
+            "the target's CPU lacks features that the guest has (CPUID {register}, bits {bits:#x}); \
+             move it cold"
+        )),
     }
 }
 

@@ -57,6 +57,9 @@ impl Sending {
                 Some(shape) => shape,
                 None => shape_of(&settings, machine.as_ref()).await.map_err(failed)?,
             };
+            if let Some(model) = machine.model().await.map_err(failed)? {
+                conduit.say(Handover::Model(Box::new(model))).await?;
+            }
             let offer = Offer { shape, started_at: *started_at, log_credit: *log_credit };
             conduit.say(Handover::Offer(Box::new(offer))).await?;
             // Only a link to an agent that was met can be handed over.
@@ -170,8 +173,8 @@ async fn hand_over(
 }
 
 /// Has what the machine wrote through this host's cache reach the datastore: a network file system sees to that when a
-/// file is closed, and any other has no need of it.
-async fn push(settings: &VmSettings) -> std::io::Result<()> {
+/// file is closed, and any other has no need of it. Opening it also makes NFS ask for the file's present size.
+pub(super) async fn push(settings: &VmSettings) -> std::io::Result<()> {
     let plan = settings.plan();
     off_thread(move || {
         for path in [plan.log, plan.delta] {

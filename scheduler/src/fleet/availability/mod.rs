@@ -23,6 +23,7 @@
 
 mod brake;
 mod cuts;
+mod delays;
 mod fences;
 mod incidents;
 mod reboots;

@@ -1,4 +1,5 @@
-//! Hosts that come back without their VMs before those were fenced, as after a quick reboot.
+//! Hosts that come back without their VMs before those were fenced, as after a quick reboot; and runs that
+//! a node ended because their disks stayed dead after an NFS outage.
 //!
 //! The node's report is the proof that a run has ended, so nothing is fenced, and neither the brake nor disarming
 //! holds the restart back. Recovery is the same as after a fence.
@@ -22,22 +23,23 @@ impl Fleet {
         })
     }
 
-    /// The run was gone when the node of `host` started. Returns false if it is to end as any other: it is stale or
-    /// fenced, or has `berth.ha=off`.
-    pub(in crate::fleet) fn lose_with_host(
+    /// The run was gone when the node of `host` started (`Dead`), or had lost its disks (`DatastoreLost`). Returns
+    /// false if it is to end as any other: it is stale or fenced, or has `berth.ha=off`.
+    pub(in crate::fleet) fn lose_as_reported(
         &mut self,
         at: At,
         host: HostId,
         id: ContainerId,
         epoch: Epoch,
+        finding: Finding,
     ) -> bool {
         let Some(vm) = self.containers.get(&id).cloned() else { return false };
         let is_placed = vm.epoch == epoch && vm.state.charged().is_some_and(|(on, _)| on == host);
         if !is_placed || self.is_fenced(&vm) || self.feature_level < FeatureLevel::HOST_RESTARTS {
             return false;
         }
-        let Some(number) = self.incident_of_reboot(at, host, id) else { return false };
-        self.find(at, number, Finding::Dead);
+        let Some(number) = self.incident_of_report(at, host, id, finding) else { return false };
+        self.find(at, number, finding);
         if !Care::of(&vm.spec).fails_over {
             return false;
         }
@@ -49,16 +51,24 @@ impl Fleet {
             note(incident, at.time, Milestone::Proved { proof: Proof::Reported, runs });
         });
         let name = self.host(host).map_or("", |host| &host.facts.name);
-        let exit = lost_exit(name, "restarted", number);
+        let fate = if finding == Finding::Dead { "restarted" } else { "lost a datastore" };
+        let exit = lost_exit(name, fate, number);
         self.lose(at, host, id, Proof::Reported, exit);
         true
     }
 
     /// The incident that has just ended with the host's return, or a new one if nobody noticed the outage.
-    fn incident_of_reboot(&mut self, at: At, host: HostId, id: ContainerId) -> Option<u64> {
-        let is_silence =
-            |one: &&Incident| one.host == host && one.finding != Finding::DatastoreLost;
-        let latest = self.incidents().rev().filter(is_silence).find(|one| one.ended.is_some());
+    fn incident_of_report(
+        &mut self,
+        at: At,
+        host: HostId,
+        id: ContainerId,
+        finding: Finding,
+    ) -> Option<u64> {
+        let is_cut = finding == Finding::DatastoreLost;
+        let is_alike =
+            |one: &&Incident| one.host == host && (one.finding == Finding::DatastoreLost) == is_cut;
+        let latest = self.incidents().rev().filter(is_alike).find(|one| one.ended.is_some());
         let same = latest.filter(|one| {
             let age = one.ended.map(|ended| at.time.0.saturating_sub(ended.0));
             age <= Some(SAME_OUTAGE_MS) && !one.casualties.contains_key(&id)
@@ -66,8 +76,12 @@ impl Fleet {
         if let Some(same) = same {
             return Some(same.number);
         }
-        let timeline = vec![(at.time, Milestone::Returned)];
-        let mut incident = self.new_incident(at, host, Finding::Suspect, timeline)?;
+        let mut incident = match is_cut {
+            true => self.new_incident(at, host, finding, Vec::new())?,
+            false => {
+                self.new_incident(at, host, Finding::Suspect, vec![(at.time, Milestone::Returned)])?
+            }
+        };
         incident.ended = Some(at.time);
         let number = incident.number;
         self.availability.put_incident(at.index, incident);
@@ -227,5 +241,17 @@ mod tests {
         }
         assert_eq!([cell.state_name(1), cell.state_name(2)], ["waiting", "exited"]);
         assert_eq!(casualties(&cell), [1]);
+    }
+
+    #[test]
+    fn a_run_whose_disks_stayed_dead_restarts_with_an_incident_of_its_datastore() {
+        let mut cell = cell(1);
+        let (container, epoch) = (vm_id(1), cell.run(1, 1));
+        let (exit, finished_at) = (Exit::lost_disk(), Timestamp(cell.time));
+        cell.observe(1, Fact::VmExited { container, epoch, exit, finished_at });
+        restart(&mut cell, 1, 1);
+        let incident = cell.fleet.incident(1).unwrap();
+        assert_eq!((incident.finding, incident.is_open()), (Finding::DatastoreLost, false));
+        assert_eq!((cell.state_name(1), casualties(&cell)), ("running", vec![1]));
     }
 }

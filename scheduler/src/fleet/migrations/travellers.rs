@@ -11,7 +11,8 @@ use super::super::removal::is_connected;
 use super::super::rules::{Bucket, Matched, Spoken, Way};
 use berth_model::FeatureLevel;
 use berth_model::cpu::CPU_VENDOR_LABEL;
-use berth_model::migration::MIGRATES_LABEL;
+use berth_model::device::DEVICES_LABEL;
+use berth_model::migration::{MIGRATES_LABEL, is_upgrade};
 use berth_model::mobility::Obstacle;
 use berth_model::{
     ClusterId, ContainerId, ContainerVm, DatastoreId, Demand, EndpointId, Host, HostId, Refusal,
@@ -97,7 +98,12 @@ impl Fleet {
         };
         let vendors_differ = self.feature_level >= FeatureLevel::CPU_LEVELS
             && labels(CPU_VENDOR_LABEL).is_some_and(|(own, other)| own != other);
-        if labels(MIGRATES_LABEL).is_some_and(|(own, other)| own == other) && !vendors_differ {
+        // Older nodes do not tell each other the machine type.
+        let tell_types =
+            self.feature_level >= FeatureLevel::CPU_LEVELS && labels(DEVICES_LABEL).is_some();
+        let fits =
+            |(own, other): (&String, &String)| own == other || tell_types && is_upgrade(own, other);
+        if labels(MIGRATES_LABEL).is_some_and(fits) && !vendors_differ {
             return Ok(());
         }
         Err(Obstacle::Unlike { host: target.facts.name.clone() })

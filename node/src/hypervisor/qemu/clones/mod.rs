@@ -46,7 +46,7 @@ use super::confinement::{Binding, Entrance};
 use super::jail::Jail;
 use super::process::Process;
 use super::qmp::Monitor;
-use super::{MONITOR_LIMIT, running};
+use super::{QemuOptions, running};
 use crate::hypervisor::{LaunchError, LaunchPlan};
 use bench::Bench;
 use berth_metrics::clones::CloneMetrics;
@@ -97,6 +97,7 @@ pub struct Clones {
 #[derive(Debug)]
 struct Workshop {
     program: PathBuf,
+    monitor_timeout: std::time::Duration,
     machine: Machine,
     surroundings: String,
     templates: PathBuf,
@@ -108,10 +109,9 @@ struct Workshop {
 impl Clones {
     /// Ends what an earlier node left, and begins to make what is usual here.
     pub async fn open(
-        program: PathBuf,
+        qemu: &QemuOptions,
         machine: Machine,
         version: &str,
-        makers: super::delta::Makers,
         jail: Jail,
         options: ClonesOptions,
     ) -> Result<Arc<Clones>, LaunchError> {
@@ -127,8 +127,19 @@ impl Clones {
         let surroundings = template::surroundings(&machine, version, jail.cables.taps);
         let mut kinds = template::survey(&templates, &surroundings);
         kinds.extend(usual);
-        let stage = Stage { directory: stage_directory, makers };
-        let workshop = Workshop { program, machine, surroundings, templates, spares, stage, jail };
+        let timeout = rehearsal::TIMEOUT.max(qemu.deadlines.boot * 2);
+        let stage = Stage { directory: stage_directory, makers: qemu.makers(), timeout };
+        let (program, monitor_timeout) = (qemu.program.clone(), qemu.monitor_timeout());
+        let workshop = Workshop {
+            program,
+            monitor_timeout,
+            machine,
+            surroundings,
+            templates,
+            spares,
+            stage,
+            jail,
+        };
         let shelves = kinds.into_iter().map(|kind| (kind, Shelf::new())).collect();
         let shelves = Mutex::new(shelves);
         let (changed, settled) = (Notify::new(), watch::Sender::new(limits.is_none()));
@@ -267,7 +278,7 @@ impl Workshop {
         files: Vec<OwnedFd>,
         words: impl FnOnce(Listeners) -> Vec<OsString>,
     ) -> Result<(Process, Monitor), LaunchError> {
-        super::start(&self.program, bench, MONITOR_LIMIT, entrance, files, words).await
+        super::start(&self.program, bench, self.monitor_timeout, entrance, files, words).await
     }
 
     fn died(&self, bench: &Path) -> LaunchError {

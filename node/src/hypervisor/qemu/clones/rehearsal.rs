@@ -23,8 +23,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-/// From the machine's start, on a host that has better to do.
-const LIMIT: Duration = Duration::from_secs(120);
+/// From the machine's start, on a host that has better to do. A longer boot deadline makes it longer.
+pub const TIMEOUT: Duration = Duration::from_secs(120);
 /// Numbers of its open files in the machine.
 const FILES: u32 = 100;
 const DELTA_SIZE: Bytes = Bytes::mib(64);
@@ -35,6 +35,7 @@ pub struct Stage {
     /// Laid out as a datastore is.
     pub directory: PathBuf,
     pub makers: Makers,
+    pub timeout: Duration,
 }
 
 impl Stage {
@@ -64,7 +65,7 @@ impl Stage {
         let plug = plug?;
         monitor.execute("cont", json!(null)).await.map_err(LaunchError::Monitor)?;
         let conversation = converse(run_directory, monitor, plug, network);
-        let rehearsed = tokio::time::timeout(LIMIT, conversation).await;
+        let rehearsed = tokio::time::timeout(self.timeout, conversation).await;
         let failed = |last_words: String| LaunchError::NotStarted { last_words };
         match rehearsed {
             Ok(Ok(())) => {}

@@ -13,7 +13,7 @@ use super::super::command_line::{self, CONTENTS, Memory, Uplink};
 use super::super::confinement::{Binding, Entrance};
 use super::super::process::{self, PID_FILE, Process};
 use super::super::qmp::{Command, Monitor};
-use super::super::{cable, delta, in_use, sockets};
+use super::super::{cable, delta, in_use, migration, sockets};
 use super::bench::Bench;
 use super::disks::Contents;
 use super::kind::Kind;
@@ -22,10 +22,11 @@ use super::{Workshop, disks, giving_back};
 use crate::hypervisor::{CONSOLE_FILE, LaunchError, LaunchPlan};
 use serde_json::json;
 use std::fs;
-use std::os::fd::{AsRawFd as _, RawFd};
+use std::os::fd::AsRawFd as _;
 use std::path::PathBuf;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
+use tokio::io::AsyncWriteExt as _;
 
 /// Number of the open log in the machine.
 const LOG: u32 = 10;
@@ -71,17 +72,18 @@ impl Workshop {
         purpose: Purpose,
     ) -> Result<Spare, LaunchError> {
         // The first machine of a template only shows under which number they open it.
-        let (spare, number) = match self.begin(kind, template, binding).await? {
+        let spare = match self.begin(kind, template, binding).await? {
             Some(begun) => begun,
             None => self.begin(kind, template, binding).await?.ok_or_else(|| {
                 let last_words = "it opens its template under another number each time".to_owned();
                 LaunchError::NotStarted { last_words }
             })?,
         };
+        let state = &template.state;
         let restored = match purpose {
-            Purpose::Start => self.restore(&spare, number).await,
-            Purpose::Proof => self.make_ready(&spare, number, kind).await,
-            Purpose::Stock => self.make_ready_beside_others(&spare, number, kind).await,
+            Purpose::Start => self.restore(&spare, state).await,
+            Purpose::Proof => self.make_ready(&spare, state, kind).await,
+            Purpose::Stock => self.make_ready_beside_others(&spare, state, kind).await,
         };
         match restored {
             Ok(()) => Ok(spare),
@@ -92,36 +94,34 @@ impl Workshop {
         }
     }
 
-    /// Starts a hypervisor that waits for its state, which it has open under the number in the answer. `None` if
-    /// it was ended again, for it would have pretended holes in the wrong file.
+    /// Starts a hypervisor that waits for its state. `None` if it was ended again, for it would have pretended
+    /// holes in the wrong file.
     async fn begin(
         &self,
         kind: &Kind,
         template: &Template,
         binding: Option<&Binding>,
-    ) -> Result<Option<(Spare, RawFd)>, LaunchError> {
+    ) -> Result<Option<Spare>, LaunchError> {
         let opened = template.memory().and_then(|memory| Ok((memory.metadata()?, memory)));
-        let opened = opened.and_then(|memory| Ok((memory, template.state()?)));
-        let ((identity, memory), state) =
+        let (identity, memory) =
             opened.map_err(LaunchError::io("open a template for", &self.spares))?;
-        let (inherited, number) = (memory.as_raw_fd(), state.as_raw_fd());
+        let inherited = memory.as_raw_fd();
         let path = PathBuf::from(format!("/proc/self/fd/{inherited}"));
         let bench = self.bench()?;
         let node = binding.and_then(|binding| binding.numbers().first().copied());
         let (wire, mut files) = self.jail.cables.wire(kind.network, &bench.path)?;
-        files.push(state.into());
         files.push(memory.into());
         let pretended_holes =
             self.machine.clones_give_back.then(|| template.memory_number.load(Relaxed));
         let entrance = Entrance {
             processors: binding.map(Binding::processors),
-            apart: self.jail.apart(self.machine.user_network, kind.network),
             // What the guest writes is copied by small pages anyway; for the hypervisor's own small tables
             // huge ones are 2 to 3 MiB of waste.
             small_pages: true,
             pretended_holes,
             ..Entrance::default()
         };
+        let entrance = self.jail.entrance(self.machine.user_network, kind.network, entrance);
         let started = self.spawn(&bench.path, entrance, files, |listeners| {
             let memory = Memory::Read(&path, node);
             let (machine, name) = (&self.machine, &bench.name);
@@ -132,12 +132,12 @@ impl Workshop {
         });
         let (process, monitor) = started.await?;
         let spare = Spare { process, monitor, bench };
-        let Some(expected) = pretended_holes else { return Ok(Some((spare, number))) };
+        let Some(expected) = pretended_holes else { return Ok(Some(spare)) };
         let numbers = giving_back::numbers_of(&identity, spare.process.pid());
         let numbers = numbers.map_err(LaunchError::io("look into", &spare.bench.path))?;
         let opened = numbers.into_iter().find(|number| *number != inherited);
         if opened == Some(expected) {
-            return Ok(Some((spare, number)));
+            return Ok(Some(spare));
         }
         template.memory_number.store(opened.unwrap_or(giving_back::UNKNOWN), Relaxed);
         spare.end().await;
@@ -148,7 +148,7 @@ impl Workshop {
     async fn make_ready_beside_others(
         &self,
         spare: &Spare,
-        state: i32,
+        state: &[u8],
         kind: &Kind,
     ) -> Result<(), LaunchError> {
         spare.process.yield_processors();
@@ -162,24 +162,56 @@ impl Workshop {
         if is_made { Ok(()) } else { making.await }
     }
 
-    async fn make_ready(&self, spare: &Spare, state: i32, kind: &Kind) -> Result<(), LaunchError> {
+    async fn make_ready(
+        &self,
+        spare: &Spare,
+        state: &[u8],
+        kind: &Kind,
+    ) -> Result<(), LaunchError> {
         spare.process.give_way();
         self.restore(spare, state).await?;
         self.stage.rehearse(&spare.bench.path, &spare.monitor, kind.network).await
     }
 
-    /// `state` is the number of the open file in the machine.
-    async fn restore(&self, spare: &Spare, state: i32) -> Result<(), LaunchError> {
+    /// Through a socket, because QEMU 11 takes no open file.
+    async fn restore(&self, spare: &Spare, state: &[u8]) -> Result<(), LaunchError> {
         let directory = &spare.bench.path;
         process::name(directory, &spare.bench.name).map_err(LaunchError::io("name", directory))?;
+        let (mut stream, lend) = migration::socket().map_err(LaunchError::Monitor)?;
         let commands = vec![
             Command::new("migrate-set-capabilities", super::capabilities()),
-            Command::new("migrate-incoming", json!({ "uri": format!("fd:{state}") })),
+            lend,
+            Command::new("migrate-incoming", migration::socket_uri()),
         ];
         spare.monitor.execute_all(commands).await.map_err(LaunchError::Monitor)?;
-        let restored = spare.monitor.moved(RESTORE_LIMIT).await;
+        let write = async {
+            // QEMU may close its end before the last bytes, which it does not need; the monitor tells the outcome.
+            let _ = stream.write_all(state).await;
+            std::future::pending().await
+        };
+        let restored = tokio::select! {
+            restored = spare.monitor.moved(RESTORE_LIMIT) => restored,
+            never = write => never,
+        };
         restored.map_err(|_| self.died(directory))
     }
+}
+
+/// The commands that hand a machine its disks and its log. Blocks.
+fn open_files(plan: &LaunchPlan) -> Result<Vec<Command>, LaunchError> {
+    let contents = Contents {
+        base: &plan.base,
+        delta: &plan.delta,
+        blank: &delta::blank(&plan.datastore, plan.delta_size),
+        // Of one that is removed when it ends nobody looks for anything after a loss of power.
+        kept: !plan.spec.auto_remove,
+        nodes: CONTENTS.map(|(_, node)| node),
+        first: 1,
+    };
+    let mut commands = contents.plug()?;
+    let log = fs::File::options().append(true).create(true).open(&plan.log);
+    commands.push(Command::give(LOG, log.map_err(LaunchError::io("open", &plan.log))?));
+    Ok(commands)
 }
 
 impl Spare {
@@ -200,18 +232,8 @@ impl Spare {
 
     async fn hand_over(&self, plan: &LaunchPlan, entrance: &Entrance) -> Result<(), LaunchError> {
         let Spare { process, monitor, bench } = self;
-        let contents = Contents {
-            base: &plan.base,
-            delta: &plan.delta,
-            blank: &delta::blank(&plan.datastore, plan.delta_size),
-            // Of one that is removed when it ends nobody looks for anything after a loss of power.
-            kept: !plan.spec.auto_remove,
-            nodes: CONTENTS.map(|(_, node)| node),
-            first: 1,
-        };
-        let mut commands = contents.plug()?;
-        let log = fs::File::options().append(true).create(true).open(&plan.log);
-        commands.push(Command::give(LOG, log.map_err(LaunchError::io("open", &plan.log))?));
+        let own = plan.clone();
+        let mut commands = delta::off_thread(&plan.delta, move || open_files(&own)).await?;
         let log = json!({ "out": disks::path(LOG), "append": true });
         let log = json!({ "id": "log", "backend": { "type": "file", "data": log } });
         commands.push(Command::new("chardev-add", log));

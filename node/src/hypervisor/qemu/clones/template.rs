@@ -14,19 +14,19 @@
 
 use super::super::command_line::{self, Machine, Memory};
 use super::super::confinement::Entrance;
+use super::super::migration;
 use super::super::process::{self, Process};
 use super::super::qmp::{Command, Monitor};
 use super::kind::Kind;
 use super::{Workshop, giving_back};
-use crate::hypervisor::LaunchError;
+use crate::hypervisor::{LaunchError, MonitorError};
 use berth_model::host::Accelerator;
-use serde_json::json;
 use std::fs;
-use std::os::fd::AsRawFd as _;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::AtomicI32;
 use std::time::Duration;
+use tokio::io::AsyncReadExt as _;
 
 /// Raised when machines of one kind are laid out otherwise.
 const LAYOUT: u32 = 2;
@@ -41,7 +41,8 @@ const SAVE_LIMIT: Duration = Duration::from_secs(60);
 pub struct Template {
     /// Sealed: whoever has it open can read it, and nobody can write to it ever again.
     memory: Arc<fs::File>,
-    state: Arc<fs::File>,
+    /// The rest of the machine.
+    pub state: Arc<[u8]>,
     /// Under which the latest of its clones opened `memory`, see [`giving_back`].
     pub memory_number: Arc<AtomicI32>,
 }
@@ -54,19 +55,13 @@ impl Template {
         let memory = sealed.unwrap_or_else(|error| Err(std::io::Error::other(error)));
         let memory = memory.map_err(LaunchError::io("read", &path))?.into();
         let path = directory.join(STATE_FILE);
-        let state = fs::File::open(&path).map_err(LaunchError::io("open", &path))?.into();
+        let state = tokio::fs::read(&path).await.map_err(LaunchError::io("read", &path))?.into();
         Ok(Template { memory, state, memory_number: Arc::new(giving_back::UNKNOWN.into()) })
     }
 
     /// For one clone.
     pub fn memory(&self) -> std::io::Result<fs::File> {
         Ok(process::out_of_the_way(&*self.memory)?.into())
-    }
-
-    /// For one clone, which reads it from the start; also where its name is gone.
-    pub fn state(&self) -> std::io::Result<fs::File> {
-        let anew = fs::File::open(format!("/proc/self/fd/{}", self.state.as_raw_fd()))?;
-        Ok(process::out_of_the_way(anew)?.into())
     }
 }
 
@@ -227,11 +222,16 @@ impl Workshop {
         let memory = making.join(MEMORY_FILE);
         let bench = self.bench()?;
         // It makes way for nobody: until it is there, every machine of its kind boots.
-        let entrance = Entrance::default();
+        let entrance =
+            self.jail.entrance(self.machine.user_network, kind.network, Entrance::default());
         let (wire, files) = self.jail.cables.wire(kind.network, &bench.path)?;
         let started = self.spawn(&bench.path, entrance, files, |listeners| {
             let memory = Memory::Written(&memory);
-            command_line::words_of_kind(&self.machine, kind, &bench.name, memory, &wire, listeners)
+            let (machine, name) = (&self.machine, &bench.name);
+            let mut words =
+                command_line::words_of_kind(machine, kind, name, memory, &wire, listeners);
+            self.jail.enter(&mut words);
+            words
         });
         let (process, monitor) = started.await?;
         let saved = self.save(&process, &monitor, kind, &bench.path, making).await;
@@ -254,16 +254,19 @@ impl Workshop {
             rehearsed = self.stage.rehearse(bench, monitor, kind.network) => rehearsed?,
             () = process.ended() => return Err(self.died(bench)),
         }
-        // The command below is read by a shell, so the path does not stand in it.
-        let link = bench.join(STATE_FILE);
-        std::os::unix::fs::symlink(making.join(STATE_FILE), &link)
-            .map_err(LaunchError::io("link", &link))?;
+        let (mut stream, lend) = migration::socket().map_err(LaunchError::Monitor)?;
         let commands = vec![
             Command::new("migrate-set-capabilities", super::capabilities()),
-            Command::new("migrate", json!({ "uri": format!("exec:cat > {STATE_FILE}") })),
+            lend,
+            Command::new("migrate", migration::socket_uri()),
         ];
         monitor.execute_all(commands).await.map_err(LaunchError::Monitor)?;
-        monitor.moved(SAVE_LIMIT).await.map_err(LaunchError::Monitor)
+        let (path, mut state) = (making.join(STATE_FILE), Vec::new());
+        let read = async { stream.read_to_end(&mut state).await.map_err(MonitorError::Io) };
+        let saved = async { tokio::try_join!(read, monitor.moved(SAVE_LIMIT)) };
+        let saved = tokio::time::timeout(SAVE_LIMIT, saved).await;
+        saved.unwrap_or(Err(MonitorError::Silent(SAVE_LIMIT))).map_err(LaunchError::Monitor)?;
+        tokio::fs::write(&path, state).await.map_err(LaunchError::io("write", &path))
     }
 }
 

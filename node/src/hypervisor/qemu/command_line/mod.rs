@@ -37,6 +37,9 @@ const ROOT_PORTS: u32 = 6;
 /// disk that is exchanged below it never outgrows this.
 const ROOM: u64 = 16 << 40;
 
+/// From this size on, a machine has room for the packed kernel, the unpacked one and the initramfs.
+const UNPACKS_KERNEL: Bytes = Bytes::mib(128);
+
 /// What holds for every container VM of a host.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Machine {
@@ -44,6 +47,8 @@ pub struct Machine {
     pub machine_type: String,
     pub accelerator: Accelerator,
     pub kernel: PathBuf,
+    /// For machines without room to unpack `kernel` themselves.
+    pub unpacked_kernel: PathBuf,
     pub initramfs: PathBuf,
     /// Rate of the host's time stamp counter, which translated guests read as it is.
     pub tsc_khz: Option<u64>,
@@ -107,7 +112,7 @@ pub fn words_from(
     let mut words = Words::default();
     words.machine(machine, &plan.name(), &plan.cpu_model, &plan.numa, Translated::Boot);
     match beginning {
-        Beginning::Boot => words.kernel(machine),
+        Beginning::Boot => words.kernel(machine, plan.memory),
         Beginning::Arrival { .. } => {
             words.pair("-incoming", "defer");
             words.flag("-S");
@@ -131,8 +136,8 @@ pub fn words_from(
 pub fn probe_words(machine: &Machine, listeners: Listeners) -> Vec<OsString> {
     let mut words = Words::default();
     words.machine(machine, "berth-probe", "host", &[], Translated::Boot);
-    words.kernel(machine);
-    words.processors_and_memory(1, Bytes::mib(128), &[]);
+    words.kernel(machine, UNPACKS_KERNEL);
+    words.processors_and_memory(1, UNPACKS_KERNEL, &[]);
     words.console_and_monitors(listeners);
     words.agent_port(listeners);
     words.0
@@ -168,7 +173,7 @@ pub fn words_of_kind(
     words.pair("-m", format!("size={mib}M"));
     let (path, share, node) = match memory {
         Memory::Written(path) => {
-            words.kernel(machine);
+            words.kernel(machine, kind.memory);
             (path, true, None)
         }
         Memory::Read(path, node) => {
@@ -256,8 +261,10 @@ impl Words {
         self.pair("-cpu", cpu::option(cpu_model));
     }
 
-    fn kernel(&mut self, machine: &Machine) {
-        self.pair("-kernel", &machine.kernel);
+    /// Only a kernel that unpacks itself randomises its addresses.
+    fn kernel(&mut self, machine: &Machine, memory: Bytes) {
+        let is_small = memory < UNPACKS_KERNEL;
+        self.pair("-kernel", if is_small { &machine.unpacked_kernel } else { &machine.kernel });
         self.pair("-initrd", &machine.initramfs);
         self.pair("-append", kernel_command_line(machine.accelerator, machine.tsc_khz));
     }
@@ -308,7 +315,7 @@ impl Words {
         for (id, fd) in [("monitor", listeners.monitor), ("debug-monitor", listeners.debug_monitor)]
         {
             self.pair("-chardev", format!("socket,id={id},fd={fd},server=on,wait=off"));
-            self.pair("-mon", format!("chardev={id},mode=control"));
+            self.pair("-qmp", format!("chardev:{id}"));
         }
     }
 

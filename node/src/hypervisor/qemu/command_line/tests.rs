@@ -11,6 +11,7 @@ fn machine(accelerator: Accelerator) -> Machine {
         machine_type: "pc-q35-7.2".to_owned(),
         accelerator,
         kernel: "/assets/vmlinuz".into(),
+        unpacked_kernel: "/assets/vmlinux".into(),
         initramfs: "/assets/initramfs.img".into(),
         tsc_khz: Some(2_600_000),
         user_network: UserNetwork::Open,
@@ -274,4 +275,14 @@ fn a_probe_has_an_agent_and_no_disk() {
     assert_eq!(values(&words, "-accel"), ["kvm"]);
     assert_eq!(values(&words, "-blockdev"), Vec::<&str>::new());
     assert!(values(&words, "-device").iter().any(|device| device.contains(AGENT_PORT)));
+}
+
+#[test]
+fn a_machine_too_small_to_unpack_its_kernel_gets_it_unpacked() {
+    let kernel = |mib| {
+        let plan = LaunchPlan { memory: Bytes::mib(mib), ..plan() };
+        let all = words(&machine(Accelerator::Kvm), &plan, &BTreeSet::new(), &cable(), LISTENERS);
+        all.into_iter().skip_while(|word| word != "-kernel").nth(1).unwrap()
+    };
+    assert_eq!([kernel(64), kernel(128)], ["/assets/vmlinux", "/assets/vmlinuz"]);
 }

@@ -7,9 +7,8 @@
 //! Promises: what it answers are paths and texts; nothing is read or written here.
 
 use super::entitlement::Claim;
+use crate::mounts;
 use berth_model::Bytes;
-use std::ffi::OsString;
-use std::os::unix::ffi::OsStringExt as _;
 use std::path::{Path, PathBuf};
 
 /// `cpu.shares` of a group in version 1 that nobody changed; it stands for a weight of 100.
@@ -45,17 +44,11 @@ impl Hierarchy {
     /// From `/proc/self/mountinfo`.
     pub fn find(mountinfo: &str) -> Option<Hierarchy> {
         let (mut cpu, mut memory, mut pids, mut unified) = (None, None, None, None);
-        for line in mountinfo.lines() {
-            let Some((mount, rest)) = line.split_once(" - ") else { continue };
-            let Some(point) = mount.split(' ').nth(4).map(unescaped) else { continue };
-            let mut words = rest.split(' ');
-            let kind = words.next();
-            let has = |controller| {
-                words.clone().nth(1).is_some_and(|text| text.split(',').any(|it| it == controller))
-            };
-            match kind {
-                Some("cgroup2") => drop(unified.get_or_insert(point)),
-                Some("cgroup") => {
+        for mount in mounts::parse(mountinfo) {
+            let (point, has) = (mount.point.clone(), |controller| mount.has(controller));
+            match mount.kind.as_str() {
+                "cgroup2" => drop(unified.get_or_insert(point)),
+                "cgroup" => {
                     if has("cpu") {
                         cpu.get_or_insert(point.clone());
                     }
@@ -66,7 +59,7 @@ impl Hierarchy {
                         memory.get_or_insert(point);
                     }
                 }
-                Some(_) | None => {}
+                _ => {}
             }
         }
         match (cpu, memory, unified) {
@@ -177,26 +170,6 @@ impl Hierarchy {
         above.reverse();
         above.into_iter().map(|part| root.join(part).join("cgroup.subtree_control")).collect()
     }
-}
-
-/// Spaces and the like are written in octal in `mountinfo`.
-fn unescaped(text: &str) -> PathBuf {
-    let mut bytes = Vec::with_capacity(text.len());
-    let mut rest = text.as_bytes();
-    while let Some((first, behind)) = rest.split_first() {
-        let digits = behind.get(..3).and_then(|digits| std::str::from_utf8(digits).ok());
-        match digits.and_then(|digits| u8::from_str_radix(digits, 8).ok()) {
-            Some(byte) if *first == b'\\' => {
-                bytes.push(byte);
-                rest = &behind[3..];
-            }
-            Some(_) | None => {
-                bytes.push(*first);
-                rest = behind;
-            }
-        }
-    }
-    PathBuf::from(OsString::from_vec(bytes))
 }
 
 #[cfg(test)]

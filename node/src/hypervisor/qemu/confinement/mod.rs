@@ -99,6 +99,8 @@ pub struct Entrance {
     pub doors: Vec<File>,
     /// Namespaces of its own.
     pub apart: Option<UnshareFlags>,
+    /// In these, `/dev/null` is mounted here.
+    pub null_mount: Option<std::ffi::CString>,
     /// The kernel gives it memory by small pages alone.
     pub small_pages: bool,
     /// The descriptor in which it only seems to punch holes, see [`super::clones::giving_back`].

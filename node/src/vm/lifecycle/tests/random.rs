@@ -33,6 +33,7 @@ fn any_event() -> impl Strategy<Value = Event> {
         Event::Machine(Machine::EndLogged(false)),
         Event::Machine(Machine::LogOverflow),
         Event::Machine(Machine::OutputLost),
+        Event::Machine(Machine::LostDisk),
         gone(),
         Event::Agent(Agent::Idle),
         Event::Agent(Agent::Starting),

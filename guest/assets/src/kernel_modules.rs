@@ -13,6 +13,8 @@ use anyhow::{Context, Result, bail};
 use crate::elf;
 use crate::process::command;
 
+pub const BUILTIN: &str = "modules.builtin";
+
 /// A module as it goes into the initramfs.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Module {
@@ -26,6 +28,8 @@ pub struct Module {
 pub struct ModuleTree {
     files: BTreeMap<String, PathBuf>,
     builtin: BTreeSet<String>,
+    /// `modules.builtin`, as it was read.
+    builtin_list: String,
     aliases: OnceCell<BTreeMap<String, String>>,
 }
 
@@ -44,13 +48,12 @@ impl ModuleTree {
         let mut files = BTreeMap::new();
         collect(folder, &mut files)
             .with_context(|| format!("cannot list the modules in {}", folder.display()))?;
-        let list = folder.join("modules.builtin");
-        let builtin = fs::read_to_string(&list)
-            .with_context(|| format!("cannot read {}", list.display()))?
-            .lines()
-            .filter_map(|line| module_name(Path::new(line)))
-            .collect();
-        Ok(ModuleTree { files, builtin, aliases: OnceCell::new() })
+        let list = folder.join(BUILTIN);
+        let builtin_list =
+            fs::read_to_string(&list).with_context(|| format!("cannot read {}", list.display()))?;
+        let builtin =
+            builtin_list.lines().filter_map(|line| module_name(Path::new(line))).collect();
+        Ok(ModuleTree { files, builtin, builtin_list, aliases: OnceCell::new() })
     }
 
     /// The wanted modules and all that they need, each after what it needs. What is built into the
@@ -68,13 +71,19 @@ impl ModuleTree {
 
     /// Writes every module to `folder` as `NAME.ko`, for guests to load on demand, and returns the index in which
     /// they look names up: lines `module NAME DEPENDENCY...`, in load order, and `alias PATTERN NAME`.
+    /// [`ModuleTree::read`] reads `folder` too.
     pub fn export(&self, folder: &Path) -> Result<String> {
         fs::create_dir_all(folder).with_context(|| format!("cannot make {}", folder.display()))?;
+        fs::write(folder.join(BUILTIN), &self.builtin_list)
+            .with_context(|| format!("cannot write into {}", folder.display()))?;
         let mut all = BTreeMap::new();
         for (name, file) in &self.files {
             let (bytes, target) = (uncompressed(file)?, folder.join(format!("{name}.ko")));
-            fs::write(&target, &bytes)
-                .with_context(|| format!("cannot write {}", target.display()))?;
+            let is_plain = file.extension().is_some_and(|extension| extension == "ko");
+            if !is_plain || fs::hard_link(file, &target).is_err() {
+                fs::write(&target, &bytes)
+                    .with_context(|| format!("cannot write {}", target.display()))?;
+            }
             all.insert(name.as_str(), about(&bytes).unwrap_or_default());
         }
         let mut lines = Vec::new();

@@ -1,7 +1,7 @@
 //! Debian packages: installs what is missing on the search path, and unpacks into the cache what must
 //! not be installed (a guest's kernel, programs that only the tests call).
 //!
-//! Nothing is ever removed or upgraded on purpose, and only packages of [`crate::tools`] are
+//! Nothing is ever removed or upgraded on purpose, and only the packages of a [`Tool`] are
 //! installed. Package lists are refreshed once, and only when they are missing or something was not
 //! found or could not be fetched. Downloading needs no rights; installing needs root or sudo, and
 //! without either the answer is the line to type.
@@ -17,8 +17,18 @@ use anyhow::{Context, Result, bail};
 
 use crate::cache::{self, Cache};
 use crate::process::{capture, command, find, succeed};
-use crate::steps::say;
-use crate::tools::{QEMU, Tool};
+use crate::say;
+
+/// Must be installed by itself and first, see [`Apt::ensure`].
+pub const QEMU: &str = "qemu-system-x86_64";
+
+/// A program that must be on the search path.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Tool {
+    pub program: &'static str,
+    pub package: &'static str,
+    pub why: &'static str,
+}
 
 pub struct Apt {
     may_install: bool,

@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result};
 
 use crate::cache::Cache;
+use crate::kernel_modules::BUILTIN;
 use crate::packages::{Apt, dependency_of};
 
 /// A package without content that depends on the newest kernel.
@@ -27,18 +28,29 @@ pub fn prepare(cache: &Cache, apt: &Apt, refresh: bool) -> Result<Kernel> {
     let folder = Path::new("packages").join(META_PACKAGE);
     let unpacked = match cache.newest(&folder).filter(|_| !refresh) {
         Some(there) => there,
-        None => {
-            let package = apt
-                .with_fresh_lists(|| dependency_of(META_PACKAGE, "linux-image-"))
-                .context("cannot tell Debian's kernel for virtual machines")?;
-            apt.fetch(cache, &folder, &package)?
-        }
+        None => apt.fetch(cache, &folder, &newest_package(apt)?)?,
     };
     Kernel::in_package(&unpacked)
 }
 
+/// The name of the newest kernel package in this machine's package lists: `linux-image-RELEASE`.
+pub fn newest_package(apt: &Apt) -> Result<String> {
+    apt.with_fresh_lists(|| dependency_of(META_PACKAGE, "linux-image-"))
+        .context("cannot find Debian's cloud kernel in the package lists")
+}
+
 impl Kernel {
-    fn in_package(unpacked: &Path) -> Result<Kernel> {
+    /// The kernel in a directory that [`crate::assemble`] made, if that is one.
+    pub fn in_assets(assets: &Path) -> Option<Kernel> {
+        let about = fs::read(assets.join("assets.json")).ok()?;
+        let about: serde_json::Value = serde_json::from_slice(&about).ok()?;
+        let release = about["kernel_release"].as_str()?.to_owned();
+        let (image, modules) = (assets.join("vmlinuz"), assets.join("modules").join(&release));
+        modules.join(BUILTIN).is_file().then_some(Kernel { release, image, modules })
+    }
+
+    /// The kernel in an unpacked package.
+    pub fn in_package(unpacked: &Path) -> Result<Kernel> {
         let boot = unpacked.join("boot");
         let release = fs::read_dir(&boot)
             .with_context(|| format!("cannot read {}", boot.display()))?

@@ -1,0 +1,107 @@
+//! Renews the certificate of a node or a scheduler before it expires, without a restart.
+
+use crate::clock;
+use crate::config::{NodeConfig, SchedulerConfig};
+use crate::setup::API_PORT;
+use anyhow::{Context, Result, anyhow};
+use berth_client::Client;
+use berth_client::view::{CertificateRequest, CertifiedRole};
+use berth_wire::pki::{self, Authority};
+use berth_wire::tls::{Role, Tls, TlsFiles};
+use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
+use std::time::Duration;
+
+/// A certificate with fewer days left is renewed.
+pub const DAYS_BEFORE: u64 = 90;
+const PERIOD: Duration = Duration::from_secs(3600);
+/// After the first failure, when the schedulers may just be starting; doubled up to the period.
+const FIRST_RETRY: Duration = Duration::from_secs(5);
+
+pub enum Issuer {
+    /// The directory of the authority.
+    Local(PathBuf),
+    /// Schedulers, of which one must have it.
+    Schedulers(Vec<String>),
+}
+
+/// Never returns. `issuer` is asked anew each time.
+pub async fn keep_renewed(tls: Tls, files: TlsFiles, issuer: impl AsyncFn() -> Issuer) {
+    let mut retry = FIRST_RETRY;
+    loop {
+        let (days, mut pause) = (days_left(&tls), PERIOD);
+        if days < DAYS_BEFORE {
+            match renew(&tls, &files, issuer().await).await {
+                Ok(()) => {
+                    tracing::info!(days = days_left(&tls), "the certificate is renewed");
+                    retry = FIRST_RETRY;
+                }
+                Err(error) => {
+                    let error = format!("{error:#}");
+                    tracing::warn!(
+                        days,
+                        error,
+                        "the certificate expires soon and cannot be renewed"
+                    );
+                    (pause, retry) = (retry, PERIOD.min(retry * 2));
+                }
+            }
+        }
+        tokio::time::sleep(pause).await;
+    }
+}
+
+pub fn days_left(tls: &Tls) -> u64 {
+    tls.expires_at_ms().saturating_sub(clock::wall().0) / 86_400_000
+}
+
+async fn renew(tls: &Tls, files: &TlsFiles, issuer: Issuer) -> Result<()> {
+    let signing_request = pki::request_for(&files.key)?;
+    let certificate = match issuer {
+        Issuer::Local(directory) => {
+            Authority::load(&directory)?.renew(&tls.certificate(), &signing_request)?
+        }
+        Issuer::Schedulers(urls) => ask(tls, &urls, signing_request).await?,
+    };
+    Ok(tls.replace_certificate(files, &certificate)?)
+}
+
+/// One by one: a client does not pass over a scheduler that answers that it has no authority.
+async fn ask(tls: &Tls, urls: &[String], signing_request: String) -> Result<String> {
+    let own = tls.identity();
+    let role = if own.role == Role::Node { CertifiedRole::Node } else { CertifiedRole::Scheduler };
+    let request = CertificateRequest { role, id: own.id.clone(), signing_request };
+    let mut first = None;
+    for url in urls {
+        let client = Client::new(std::slice::from_ref(url), Some(tls))?;
+        match client.issue_certificate(&request).await.context(url.clone()) {
+            Ok(issued) => return Ok(issued.certificate),
+            Err(error) => first = first.or(Some(error)),
+        }
+    }
+    Err(first.unwrap_or_else(|| anyhow!("no scheduler with `join.authority` is known")))
+}
+
+/// `/v1` of the configured schedulers, and then of all that the node knows.
+pub fn schedulers_of_node(config: &NodeConfig) -> Vec<String> {
+    let heard = berth_node::session::SCHEDULERS.load(&config.state_directory).ok().flatten();
+    let known = heard.map_or_else(|| config.schedulers.clone(), |heard| heard.addresses);
+    let port = config.api.first().and_then(|url| reqwest::Url::parse(url).ok()?.port());
+    urls(&config.api, known.values().map(SocketAddr::ip), port.unwrap_or(API_PORT))
+}
+
+pub fn issuer_of_scheduler(
+    config: &SchedulerConfig,
+    peers: impl Iterator<Item = IpAddr>,
+) -> Issuer {
+    if let Some(join) = &config.join {
+        return Issuer::Local(join.authority.clone());
+    }
+    let configured = config.renewal.as_ref().map_or(&[][..], |renewal| &renewal.api);
+    Issuer::Schedulers(urls(configured, peers, config.api.listen.port()))
+}
+
+fn urls(configured: &[String], others: impl Iterator<Item = IpAddr>, port: u16) -> Vec<String> {
+    let others = others.map(|ip| format!("https://{}", SocketAddr::new(ip, port)));
+    configured.iter().cloned().chain(others.filter(|url| !configured.contains(url))).collect()
+}

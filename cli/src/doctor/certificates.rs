@@ -1,0 +1,31 @@
+//! Checks of this machine's certificates.
+
+use super::{Finding, Machine, failure, ok, warning};
+use crate::daemon::renewal::{DAYS_BEFORE, days_left};
+use berth_wire::tls::Tls;
+
+const CHECK: &str = "certificates";
+
+pub fn check(machine: &Machine) -> Vec<Finding> {
+    let scheduler = machine.scheduler.as_ref().map(|it| ("scheduler", it.tls.files()));
+    let node = machine.node.as_ref().map(|it| ("node", it.tls.files()));
+    let finding = |(role, files)| match Tls::load(&files).as_ref().map(days_left) {
+        // A renewal is tried every hour.
+        Ok(days) if days + 1 >= DAYS_BEFORE => {
+            ok(CHECK, format!("the {role}'s is valid for {days} days"))
+        }
+        Ok(days) => warning(
+            CHECK,
+            format!("the {role}'s expires in {days} days"),
+            format!(
+                "`journalctl -u berth-{role}` says why it is not renewed; a scheduler needs `join.authority`"
+            ),
+        ),
+        Err(error) => failure(
+            CHECK,
+            error.to_string(),
+            "check the clock; docs/security.md says how to replace a certificate",
+        ),
+    };
+    scheduler.into_iter().chain(node).map(finding).collect()
+}

@@ -1,0 +1,143 @@
+//! Checks of datastores: mount options, writes as QEMU does them, and locks.
+
+use super::{Finding, Level, failure, ok, warning};
+use crate::config::NodeConfig;
+use berth_node::datastore::{DatastoreOptions, locks};
+use berth_node::hypervisor::qemu;
+use berth_node::mounts::{self, Mount};
+use std::fs::{self, File};
+use std::io;
+use std::path::Path;
+use std::time::Duration;
+
+const CHECK: &str = "datastore";
+/// A hard NFS mount whose server is away never answers.
+const TIMEOUT: Duration = Duration::from_secs(20);
+
+/// `to_be_made` is a datastore that need not exist yet.
+pub fn check(node: &NodeConfig, to_be_made: Option<&Path>) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    for datastore in node.datastores.iter().filter(|it| Some(it.path.as_path()) != to_be_made) {
+        let ((tell, answer), own) = (std::sync::mpsc::channel(), datastore.clone());
+        std::thread::spawn(move || tell.send(examine(&own)));
+        findings.extend(answer.recv_timeout(TIMEOUT).unwrap_or_else(|_| {
+            let found = format!("{}: {} does not answer", datastore.name, datastore.path.display());
+            vec![failure(CHECK, found, "check its server and the network")]
+        }));
+    }
+    findings
+}
+
+fn examine(DatastoreOptions { name, path, .. }: &DatastoreOptions) -> Vec<Finding> {
+    let Some(path) = path.canonicalize().ok().filter(|path| path.is_dir()) else {
+        let found = format!("{name}: {} is not a directory", path.display());
+        return vec![failure(CHECK, found, "mount it, or make the directory")];
+    };
+    let mounts = mounts::here().unwrap_or_default();
+    let mount = mounts::holding(&mounts, &path);
+    let mut findings = mount.map(|mount| mount_options(name, mount)).unwrap_or_default();
+    if let Err(error) = qemu::check_writes(&path) {
+        let fix = "mount it read-write; docs/hosts.md has the export options";
+        findings.push(failure(
+            CHECK,
+            format!("{name}: cannot write in {}: {error}", path.display()),
+            fix,
+        ));
+    } else if let Err(error) = try_locks(&path) {
+        let fix = "use a file system with locks; for NFS, version 4";
+        findings.push(failure(CHECK, format!("{name}: file locks do not work: {error}"), fix));
+    }
+    if findings.iter().all(|finding| finding.level != Level::Failure) {
+        let kind = mount.map_or("", |mount| &mount.kind);
+        findings.insert(
+            0,
+            ok(CHECK, format!("{name}: {} on {kind}; writes and locks work", path.display())),
+        );
+    }
+    findings
+}
+
+/// On this host alone; nodes try the locks between hosts all the time.
+fn try_locks(directory: &Path) -> io::Result<()> {
+    let path = directory.join(format!(".probe-{:016x}", rand::random::<u64>()));
+    let tried = (|| {
+        let files = [File::create_new(&path)?, File::options().write(true).open(&path)?];
+        locks::lock_byte(&files[0], 0)?;
+        match locks::lock_byte(&files[1], 0) {
+            Ok(()) => Err(io::Error::other("two have got the same lock")),
+            Err(_) => Ok(()),
+        }
+    })();
+    tried.and(fs::remove_file(path))
+}
+
+fn mount_options(name: &str, mount: &Mount) -> Vec<Finding> {
+    if mount.kind == "tmpfs" {
+        return vec![warning(
+            CHECK,
+            format!("{name}: on tmpfs, which a reboot empties"),
+            "use a disk",
+        )];
+    }
+    if !["nfs", "nfs4"].contains(&mount.kind.as_str()) {
+        return Vec::new();
+    }
+    let harmful = [
+        (&["soft", "softerr"][..], "an outage becomes I/O errors in guests", "hard"),
+        (
+            &["nolock", "local_lock=all", "local_lock=posix"],
+            "other hosts do not see its locks",
+            "local_lock=none",
+        ),
+        (&["nocto"], "the keeper does not see fences in time", "cto"),
+    ];
+    let mut findings = Vec::new();
+    for (options, harm, instead) in harmful {
+        if let Some(option) = options.iter().find(|option| mount.has(option)) {
+            let found = format!("{name}: mounted with {option}, so {harm}");
+            findings.push(failure(CHECK, found, format!("mount it with {instead} instead")));
+        }
+    }
+    if !["lookupcache=pos", "lookupcache=none"].iter().any(|option| mount.has(option)) {
+        let found = format!("{name}: files that other hosts make may seem missing for a minute");
+        findings.push(warning(CHECK, found, "mount it with lookupcache=positive"));
+    }
+    if !mount.has("vers=4.2") {
+        let found =
+            format!("{name}: before NFS 4.2, deleted data and old container logs keep their space");
+        findings.push(warning(CHECK, found, "mount it with vers=4.2"));
+    }
+    findings
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn nfs_options_that_lose_data_fail_and_those_that_cost_warn() {
+        let levels = |options: &str| {
+            let mounts = mounts::parse(&format!("1 1 0:9 / /mnt rw - nfs4 filer:/x rw,{options}"));
+            mount_options("shared", &mounts[0]).iter().map(|it| it.level).collect::<Vec<_>>()
+        };
+        assert_eq!(levels("vers=4.2,hard,lookupcache=pos,local_lock=none"), []);
+        assert_eq!(levels("vers=4.1,hard"), [Level::Warning; 2]);
+        for option in ["soft", "softerr", "nocto", "nolock", "local_lock=all"] {
+            assert_eq!(levels(&format!("vers=4.2,lookupcache=pos,{option}")), [Level::Failure]);
+        }
+    }
+
+    #[test]
+    fn a_directory_is_tried_and_left_empty_and_a_missing_one_fails() {
+        let directory = tempfile::tempdir().unwrap();
+        let level = |path: &Path| {
+            examine(&DatastoreOptions { path: path.to_owned(), ..Default::default() })[0].level
+        };
+        assert_eq!(level(directory.path()), Level::Ok);
+        assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 0);
+        assert_eq!(
+            [directory.path().join("absent"), "/proc".into()].map(|it| level(&it)),
+            [Level::Failure; 2]
+        );
+    }
+}

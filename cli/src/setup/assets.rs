@@ -1,0 +1,91 @@
+//! `berth assets`: the guest kernel and initramfs of an installed berth.
+
+use super::Layout;
+use crate::up::progress;
+use crate::verbs::output;
+use anyhow::{Context, Result, ensure};
+use berth_assets::cache::Cache;
+use berth_assets::install::{self, CURRENT, Installed, Source};
+use berth_assets::kernel::Kernel;
+use berth_assets::packages::Apt;
+use std::path::{Path, PathBuf};
+
+/// See build.rs; empty in a development build.
+const AGENT: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/agent"));
+const DIRECTORY: &str = "guest";
+
+/// Prepare or update this host's guest kernel and initramfs; print their directory.
+///
+/// The kernel is Debian's cloud kernel. Its package is unpacked, never installed. Container VMs that start after the
+/// node's next restart use the new assets.
+#[derive(Clone, Debug, clap::Args)]
+pub struct Arguments {
+    /// Fetch the distribution's newest cloud kernel, if that is newer.
+    #[arg(long)]
+    update: bool,
+    /// Use the kernel in this Debian package until the next --update; give a package with its modules too, if
+    /// they have one of their own.
+    #[arg(long, value_name = "FILE", conflicts_with = "update")]
+    kernel_package: Vec<PathBuf>,
+    #[command(flatten)]
+    layout: Layout,
+}
+
+pub fn run(arguments: &Arguments) -> Result<()> {
+    arguments.layout.require_rights()?;
+    let source = match (&arguments.kernel_package[..], arguments.update) {
+        ([], true) => Source::Newest,
+        ([], false) => Source::Present,
+        (files, _) => Source::Packages(files),
+    };
+    arguments.layout.make_directories()?;
+    let installed = install(&arguments.layout.state(DIRECTORY), source)?;
+    let after = match installed.has_changed {
+        true => "a node that runs uses it after `systemctl restart berth-node`",
+        false => "nothing has changed",
+    };
+    progress::line(&format!("the guest kernel is {}; {after}", installed.release));
+    output::line(&installed.link.display().to_string())
+}
+
+pub(super) fn directory(layout: &Layout) -> PathBuf {
+    layout.state(DIRECTORY).join(CURRENT)
+}
+
+/// For a new host: the operator's kernel, the distribution's newest, or else one that is here already.
+pub(super) fn for_host(layout: &Layout) -> Result<()> {
+    let root = layout.state(DIRECTORY);
+    let source = if install::is_pinned(&root) { Source::Present } else { Source::Newest };
+    let installed = install(&root, source).or_else(|error| {
+        let places = [packaged()?, directory(layout)];
+        ensure!(places.iter().any(|place| Kernel::in_assets(place).is_some()), error);
+        progress::line(&format!("{error:#}; using the kernel that is here"));
+        install(&root, Source::Present)
+    })?;
+    progress::line(&format!("the guest kernel is {}", installed.release));
+    Ok(())
+}
+
+/// For `berth up`, in the user's cache.
+pub fn for_up() -> Result<PathBuf> {
+    let installed = install(&Cache::open()?.path(DIRECTORY), Source::Present)?;
+    Ok(installed.link.canonicalize()?)
+}
+
+fn install(root: &Path, source: Source<'_>) -> Result<Installed> {
+    ensure!(
+        !AGENT.is_empty(),
+        "this development build cannot make the guest assets; `cargo xtask assets` prints a \
+         directory for --assets or assets_directory"
+    );
+    install::install(root, AGENT, source, &packaged()?, &Apt::new(false)).context(
+        "cannot prepare the guest kernel (without Debian's archive, use berth's tarball or \
+         `berth assets --kernel-package`)",
+    )
+}
+
+/// Of the package and the tarball: `bin/berth` and `share/berth/assets` have the same prefix.
+fn packaged() -> Result<PathBuf> {
+    let program = std::env::current_exe().context("cannot find this program")?;
+    Ok(program.ancestors().nth(2).unwrap_or(Path::new("/")).join("share/berth/assets"))
+}

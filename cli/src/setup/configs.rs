@@ -1,0 +1,276 @@
+//! The configuration that `berth init` and `berth join` write: only the keys that differ from the defaults.
+
+use super::{Layout, PORT_BASE};
+use crate::config::{self, Role, names};
+use crate::doctor::{self, interfaces};
+use crate::up::mark::replace_file;
+use anyhow::{Context, Result, anyhow, ensure};
+use berth_model::HostId;
+use berth_wire::tls::TlsFiles;
+use serde_json::{Value, json};
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::PathBuf;
+
+pub const DEFAULT: &str = "default";
+/// Of berth-vms.service.
+pub const CGROUP: &str = "/machine.slice/berth-vms.service";
+
+/// Offsets from the port base.
+pub const API: u16 = 1;
+pub const DOCKER: u16 = 11;
+pub const RAFT: u16 = 21;
+pub const NODES: u16 = 31;
+const STREAMS: u16 = 50;
+const METRICS: u16 = 61;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, clap::Args)]
+pub struct Options {
+    /// This machine's address, or a host name for it, at which the others reach it [default: that of the
+    /// interface with the default route].
+    #[arg(long, value_name = "ADDRESS")]
+    pub advertise: Option<String>,
+    /// The host's name in the cell [default: the machine's host name].
+    #[arg(long)]
+    pub name: Option<String>,
+    /// The host's cluster [default: the cell's only one].
+    #[arg(long)]
+    pub cluster: Option<String>,
+    /// A directory for images, disks and volumes; may be given several times. One that hosts share has the same
+    /// name on each [default: HOST-local=/var/lib/berth/datastore].
+    #[arg(long = "datastore", value_name = "NAME=DIR", value_parser = parse_datastore)]
+    pub datastores: Vec<(String, PathBuf)>,
+    /// A watchdog device, such as /dev/watchdog, which resets the host if its keeper fails.
+    #[arg(long, value_name = "DEVICE")]
+    pub watchdog: Option<PathBuf>,
+    /// Another key for the node's configuration; may be given several times.
+    #[arg(long, value_name = "KEY=VALUE")]
+    pub set: Vec<String>,
+    /// Listen on this port plus 1, 11, 21, 31, 50 and 61 [default: 7100].
+    #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1024..=65_400))]
+    pub port_base: Option<u16>,
+}
+
+fn parse_datastore(text: &str) -> Result<(String, PathBuf), String> {
+    let (name, path) = text.split_once('=').ok_or("write it as NAME=DIR")?;
+    Ok((name.to_owned(), std::path::absolute(path).map_err(|error| error.to_string())?))
+}
+
+/// A machine with its defaults filled in.
+pub struct Plan {
+    pub layout: Layout,
+    pub options: Options,
+    pub ip: IpAddr,
+    pub name: String,
+}
+
+/// What a host has to know of its cell.
+pub struct Cell {
+    pub cluster: String,
+    /// Their listeners for nodes, by replica.
+    pub schedulers: BTreeMap<String, String>,
+    pub api: String,
+}
+
+/// Texts of files, by role.
+pub type Files = Vec<(Role, String)>;
+
+impl Plan {
+    pub fn new(layout: Layout, options: Options) -> Result<Plan> {
+        let ip = match &options.advertise {
+            Some(host) => names::ip(host).map_err(|reason| anyhow!("--advertise: {reason}"))?,
+            None => interfaces::main_address(),
+        };
+        ensure!(!ip.is_unspecified(), "--advertise: {ip} is not an address that others can dial");
+        let own = rustix::system::uname().nodename().to_string_lossy().into_owned();
+        let short = || own.split('.').next().unwrap_or_default().to_owned();
+        Ok(Plan { layout, name: options.name.clone().unwrap_or_else(short), options, ip })
+    }
+
+    pub fn at(&self, offset: u16) -> SocketAddr {
+        SocketAddr::new(self.ip, self.port(offset))
+    }
+
+    fn port(&self, offset: u16) -> u16 {
+        self.options.port_base.unwrap_or(PORT_BASE) + offset
+    }
+
+    pub fn datastores(&self) -> Vec<(String, PathBuf)> {
+        match self.options.datastores.is_empty() {
+            true => vec![(format!("{}-local", self.name), self.layout.state("datastore"))],
+            false => self.options.datastores.clone(),
+        }
+    }
+
+    /// The first scheduler has the authority and founds the cell; others renew their certificates at `joined_at`.
+    pub fn scheduler(&self, replica: u64, cluster: &str, joined_at: Option<&str>) -> Result<Files> {
+        let listener = |offset| json!({ "listen": self.at(offset), "tls": true });
+        let mut file = json!({
+            "replica": replica,
+            "data": self.layout.state("scheduler"),
+            "tls": self.tls(&format!("scheduler-{replica}")),
+            "raft": { "listen": self.at(RAFT) },
+            "nodes": { "listen": self.at(NODES) },
+            "api": listener(API),
+            "docker": listener(DOCKER),
+            "clusters": [{ "name": cluster }],
+        });
+        match joined_at {
+            Some(api) => file["renewal"] = json!({ "api": [api] }),
+            None => {
+                file["raft"]["peers"] = json!({ replica.to_string(): self.at(RAFT) });
+                file["join"] = json!({ "authority": self.layout.authority() });
+            }
+        }
+        Ok(vec![text(Role::Scheduler, &file)?])
+    }
+
+    pub fn host(&self, id: HostId, cell: &Cell) -> Result<Files> {
+        let datastores = self.datastores().into_iter();
+        let datastores: Value =
+            datastores.map(|(name, path)| json!({ "name": name, "path": path })).collect();
+        let mut node = json!({
+            "host_id": id.to_string(),
+            "host_name": self.name,
+            "cluster": cell.cluster,
+            "schedulers": cell.schedulers,
+            "api": [cell.api],
+            "tls": self.tls(&format!("node-{id}")),
+            "stream_listen": self.at(STREAMS),
+            "metrics_listen": format!("127.0.0.1:{}", self.port(METRICS)),
+            "run_directory": self.layout.run(),
+            "state_directory": self.layout.state("node"),
+            "assets_directory": super::assets::directory(&self.layout),
+            "cgroup_parent": CGROUP,
+            "guest_egress": "allow",
+            "datastores": datastores,
+        });
+        for setting in &self.options.set {
+            set(&mut node, setting).with_context(|| format!("--set {setting}"))?;
+        }
+        let mut keeper = json!({
+            "host_id": id.to_string(),
+            "run_directory": node["run_directory"],
+            "datastores": node["datastores"],
+        });
+        if let Some(watchdog) = &self.options.watchdog {
+            keeper["watchdog"] = json!(watchdog);
+        }
+        let scheduler_ports = [API, DOCKER, RAFT, NODES].map(|offset| self.port(offset));
+        let switch = json!({
+            "run_directory": node["run_directory"],
+            "state_directory": self.layout.state("switch"),
+            "tunnel": self.at(STREAMS),
+            "own_ports": ([&[berth_node::switch::SSH_PORT], &scheduler_ports[..]].concat()),
+        });
+        // The node's last: a machine that has it is a host.
+        Ok(vec![
+            text(Role::Keeper, &keeper)?,
+            text(Role::Switch, &switch)?,
+            text(Role::Node, &node)?,
+        ])
+    }
+
+    /// As its own files would be, with a cell and an id that are not known yet.
+    pub fn some_host(&self) -> Result<Files> {
+        let cell = Cell {
+            cluster: self.options.cluster.clone().unwrap_or_else(|| DEFAULT.to_owned()),
+            schedulers: [("1".to_owned(), self.at(NODES).to_string())].into(),
+            api: format!("https://{}", self.at(API)),
+        };
+        self.host(HostId::from_bytes([1; 16]), &cell)
+    }
+
+    pub fn tls_files(&self, stem: &str) -> TlsFiles {
+        let file = |name: String| self.layout.etc().join(name);
+        let (certificate, key) = (file(format!("{stem}.pem")), file(format!("{stem}.key")));
+        TlsFiles { ca: file("ca.pem".to_owned()), certificate, key }
+    }
+
+    fn tls(&self, stem: &str) -> Value {
+        json!(config::tls::TlsSection::from(self.tls_files(stem)))
+    }
+
+    /// As the processes will read them.
+    pub fn parse(&self, files: &Files) -> Result<doctor::Machine> {
+        let mut machine = doctor::Machine::default();
+        for (role, text) in files {
+            machine.add(*role, &self.layout.config(*role), text)?;
+        }
+        machine.own_datastore =
+            self.options.datastores.is_empty().then(|| self.layout.state("datastore"));
+        Ok(machine)
+    }
+
+    pub fn write(&self, files: &Files) -> Result<()> {
+        for (role, text) in files {
+            if *role == Role::Node && self.options.datastores.is_empty() {
+                let datastore = self.layout.state("datastore");
+                std::fs::create_dir_all(&datastore)
+                    .with_context(|| format!("cannot make {}", datastore.display()))?;
+            }
+            let file = self.layout.config(*role);
+            replace_file(&file, text.as_bytes())?;
+            // It may get the keys of a backup store.
+            std::fs::set_permissions(&file, std::fs::Permissions::from_mode(0o600))?;
+        }
+        Ok(())
+    }
+}
+
+fn text(role: Role, file: &Value) -> Result<(Role, String)> {
+    let table = toml::to_string(file).with_context(|| format!("cannot write {role}.toml"))?;
+    Ok((role, format!("# `berth config example --role {role}` explains every key.\n\n{table}")))
+}
+
+/// A value that is not TOML is text.
+fn set(file: &mut Value, setting: &str) -> Result<()> {
+    let (key, text) = setting.split_once('=').context("write it as KEY=VALUE")?;
+    let value = toml::from_str::<Value>(&format!("value = {text}"));
+    let mut place = file;
+    for name in key.split('.') {
+        ensure!(place.is_object() || place.is_null(), "`{name}` is not in a table");
+        place = &mut place[name];
+    }
+    *place = value.map_or_else(|_| text.into(), |table| table["value"].clone());
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn plan(set: &[&str]) -> Plan {
+        let set = set.iter().map(|text| (*text).to_owned()).collect();
+        let (advertise, name) = (Some("192.0.2.7".to_owned()), Some("h7".to_owned()));
+        let options = Options { advertise, name, set, ..Options::default() };
+        Plan::new(Layout { root: "/".into() }, options).unwrap()
+    }
+
+    #[test]
+    fn what_is_written_is_valid_and_nothing_listens_beyond_loopback_without_tls() {
+        let plan = plan(&[]);
+        let files = [plan.scheduler(1, DEFAULT, None).unwrap(), plan.some_host().unwrap()].concat();
+        let machine = plan.parse(&files).unwrap();
+        let (scheduler, node) = (machine.scheduler.unwrap(), machine.node.unwrap());
+        assert_eq!((scheduler.api.tls, scheduler.docker.tls), (Some(true), Some(true)));
+        assert!(node.metrics_listen.ip().is_loopback() && !node.allow_unconfined);
+        assert_eq!(node.datastores, machine.keeper.unwrap().datastores);
+        assert!(machine.switch.unwrap().own_ports.contains(&scheduler.raft.listen.port()));
+    }
+
+    #[test]
+    fn settings_are_toml_or_text_and_a_wrong_one_is_refused() {
+        let node = |set: &[&str]| {
+            let plan = plan(set);
+            anyhow::Ok(plan.parse(&plan.some_host()?)?.node.unwrap())
+        };
+        let set = node(&["clones.idle=1", "labels.rack=r\"1", "domain=['zone=a']"]).unwrap();
+        assert_eq!((set.clones.idle, set.labels["rack"].as_str()), (1, "r\"1"));
+        assert_eq!(set.domain, ["zone=a"]);
+        for wrong in ["clones.idel=1", "cluster.x=1", "clones"] {
+            assert!(node(&[wrong]).is_err(), "{wrong}");
+        }
+    }
+}

@@ -1,0 +1,288 @@
+//! `berth context create`: a certificate for a user, stored as a Docker context.
+//!
+//! Files in another user's home are written with that user's rights, so no link there can lead root astray.
+
+use super::Layout;
+use crate::config::{self, Role, SchedulerConfig};
+use crate::doctor::interfaces;
+use crate::up::progress;
+use crate::verbs::connection::Profile;
+use anyhow::{Context, Result, anyhow, ensure};
+use berth_wire::pki::{Authority, ISSUED_DAYS};
+use berth_wire::tls::{self, Identity};
+use rustix::process::{Gid, Uid, geteuid};
+use rustix::thread::{set_thread_gid, set_thread_groups, set_thread_uid};
+use serde_json::{Value, json};
+use sha2::{Digest as _, Sha256};
+use std::fs;
+use std::io::Write as _;
+use std::net::SocketAddr;
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+const DEFAULT_NAME: &str = "berth";
+const ENGINE_SOCKET: &str = "/var/run/docker.sock";
+
+/// Give users access to the cell's Docker endpoint.
+#[derive(Clone, Debug, clap::Subcommand)]
+pub enum Verb {
+    /// Issue a certificate and write a Docker context with it. Run this where `berth init` ran.
+    Create(Create),
+}
+
+#[derive(Clone, Debug, clap::Args)]
+pub struct Create {
+    /// The context's name; one that exists is replaced.
+    #[arg(default_value = DEFAULT_NAME, value_parser = parse_name)]
+    name: String,
+    /// Whose it is: a user of this machine, or with --file any name [default: you].
+    #[arg(long)]
+    user: Option<String>,
+    /// Make the user an admin of the cell, and `berth` use the certificate too. Otherwise the certificate is
+    /// good for the Docker endpoint alone.
+    #[arg(long)]
+    admin: bool,
+    /// Write an archive for `docker context import NAME FILE` on another machine.
+    #[arg(long, value_name = "FILE")]
+    file: Option<PathBuf>,
+    /// How long the certificate is valid.
+    #[arg(long, default_value_t = ISSUED_DAYS, value_parser = crate::ca::parse_validity)]
+    days: u32,
+    #[command(flatten)]
+    layout: Layout,
+}
+
+/// As Docker has them.
+fn parse_name(text: &str) -> Result<String, String> {
+    let is_name = text.len() > 1
+        && text != "default"
+        && text.starts_with(|first: char| first.is_ascii_alphanumeric())
+        && text.chars().all(|it| it.is_ascii_alphanumeric() || "_.+-".contains(it));
+    let rule = "use two or more letters, digits and _.+-, and not `default`";
+    is_name.then(|| text.to_owned()).ok_or_else(|| rule.to_owned())
+}
+
+struct DockerContext {
+    name: String,
+    meta: String,
+    /// By the names that Docker gives them.
+    tls: [(&'static str, String); 3],
+    /// Of `/v1`, for an admin.
+    api: Option<String>,
+}
+
+pub fn run(Verb::Create(create): Verb) -> Result<()> {
+    create.layout.require_rights()?;
+    if let Some(file) = &create.file {
+        let holder = create.user.as_deref().unwrap_or(&create.name);
+        let archive = archive(&issue(&create, holder)?)?;
+        write_private(file, &archive)
+            .with_context(|| format!("cannot write {}", file.display()))?;
+        let (name, file) = (&create.name, file.display());
+        progress::line(&format!(
+            "{file} holds a private key; use it with `docker context import {name} {file}`"
+        ));
+        return Ok(());
+    }
+    let user = User::find(create.user.as_deref())?;
+    let context = issue(&create, &user.name)?;
+    let is_current = user
+        .act(|| store(&context, &user))
+        .with_context(|| format!("cannot write in {}", user.home.display()))?;
+    progress::line(&match is_current {
+        true => format!("docker uses the context {} for {}", context.name, user.name),
+        false => format!(
+            "{} selects the new context with `docker context use {}`",
+            user.name, context.name
+        ),
+    });
+    Ok(())
+}
+
+/// For whoever runs `berth init`, and the user behind sudo.
+pub(super) fn for_operator(layout: &Layout) {
+    let behind_sudo = std::env::var("SUDO_USER").ok().filter(|user| user != "root");
+    for user in [None].into_iter().chain(behind_sudo.map(Some)) {
+        let (name, layout) = (DEFAULT_NAME.to_owned(), layout.clone());
+        let create = Create { name, user, admin: true, file: None, days: ISSUED_DAYS, layout };
+        if let Err(error) = run(Verb::Create(create)) {
+            progress::line(&format!("no Docker context: {error:#}; see `berth context create`"));
+        }
+    }
+}
+
+/// Where others reach a listener.
+pub(super) fn reachable(listen: SocketAddr) -> SocketAddr {
+    match listen.ip().is_unspecified() {
+        true => SocketAddr::new(interfaces::main_address(), listen.port()),
+        false => listen,
+    }
+}
+
+fn issue(create: &Create, holder: &str) -> Result<DockerContext> {
+    let elsewhere =
+        "this machine does not have the cell's authority; run this where `berth init` ran";
+    let file = create.layout.config(Role::Scheduler);
+    ensure!(file.exists(), elsewhere);
+    let scheduler: SchedulerConfig = config::load(&file, &[])?;
+    let has_tls = scheduler.docker.listener().listener("docker").is_ok_and(|listener| listener.tls);
+    ensure!(
+        has_tls,
+        "the Docker endpoint has no TLS; set DOCKER_HOST=tcp://{}",
+        scheduler.docker.listen
+    );
+    let authority =
+        Authority::load(&scheduler.join.context(elsewhere)?.authority)?.issuing_for(create.days);
+    let identity = match create.admin {
+        true => Identity::new(authority.cell(), tls::Role::Client, holder),
+        false => Identity::new(authority.cell(), tls::Role::Endpoint, &scheduler.docker.endpoint),
+    };
+    let (certificate, key) = authority.issue(&identity, &[])?;
+    let host = format!("tcp://{}", reachable(scheduler.docker.listen));
+    let meta = json!({
+        "Name": create.name,
+        "Metadata": { "Description": format!("berth {}", authority.cell()) },
+        "Endpoints": { "docker": { "Host": host, "SkipTLSVerify": false } },
+    });
+    let ca = authority.certificate_pem().to_owned();
+    Ok(DockerContext {
+        name: create.name.clone(),
+        meta: meta.to_string(),
+        tls: [("ca.pem", ca), ("cert.pem", certificate), ("key.pem", key)],
+        api: create.admin.then(|| format!("https://{}", reachable(scheduler.api.listen))),
+    })
+}
+
+fn archive(context: &DockerContext) -> Result<Vec<u8>> {
+    let mut archive = tar::Builder::new(Vec::new());
+    let tls = context.tls.iter().map(|(name, text)| (format!("tls/docker/{name}"), text));
+    for (path, text) in [("meta.json".to_owned(), &context.meta)].into_iter().chain(tls) {
+        let mut header = tar::Header::new_ustar();
+        header.set_size(text.len() as u64);
+        header.set_mode(0o600);
+        archive.append_data(&mut header, path, text.as_bytes())?;
+    }
+    Ok(archive.into_inner()?)
+}
+
+/// Returns whether it is the user's current context. It becomes that unless they use another Docker.
+fn store(context: &DockerContext, user: &User) -> Result<bool> {
+    let id = hex::encode(Sha256::digest(&context.name));
+    let tls = user.docker.join("contexts/tls").join(&id).join("docker");
+    let [ca, certificate, key] = context.tls.each_ref().map(|(name, text)| {
+        write_private(&tls.join(name), text.as_bytes()).map(|()| Some(tls.join(name)))
+    });
+    let (ca, certificate, key) = (ca?, certificate?, key?);
+    let meta = user.docker.join("contexts/meta").join(id).join("meta.json");
+    write_private(&meta, context.meta.as_bytes())?;
+    if let Some(api) = context.api.clone() {
+        let profile = toml::to_string(&Profile { api: vec![api], ca, certificate, key })?;
+        write_private(&user.home.join(Profile::FILE), profile.as_bytes())?;
+    }
+    let file = user.docker.join("config.json");
+    let mut settings = match fs::read(&file) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => serde_json::Map::new(),
+        read => match serde_json::from_slice(&read?) {
+            Ok(settings) => settings,
+            Err(_) => return Ok(false),
+        },
+    };
+    let current = settings.get("currentContext").and_then(Value::as_str).unwrap_or_default();
+    if !current.is_empty() || Path::new(ENGINE_SOCKET).exists() {
+        return Ok(current == context.name);
+    }
+    settings.insert("currentContext".to_owned(), context.name.as_str().into());
+    write_private(&file, &serde_json::to_vec_pretty(&settings)?)?;
+    Ok(true)
+}
+
+/// Replaces the file whole.
+fn write_private(file: &Path, content: &[u8]) -> std::io::Result<()> {
+    if let Some(directory) = file.parent() {
+        fs::DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
+    }
+    let mut partial = file.as_os_str().to_owned();
+    partial.push(format!(".{}", std::process::id()));
+    let mut open = fs::File::options().write(true).create_new(true).mode(0o600).open(&partial)?;
+    open.write_all(content).and_then(|()| open.sync_all()).and_then(|()| fs::rename(&partial, file))
+}
+
+struct User {
+    name: String,
+    uid: Uid,
+    gid: Gid,
+    home: PathBuf,
+    docker: PathBuf,
+}
+
+impl User {
+    fn find(name: Option<&str>) -> Result<User> {
+        let key = name.map_or_else(|| geteuid().as_raw().to_string(), str::to_owned);
+        let output = Command::new("getent")
+            .args(["--", "passwd", &key])
+            .output()
+            .context("cannot run getent")?;
+        let entry = String::from_utf8_lossy(&output.stdout);
+        let [user, _, uid, gid, _, home, ..] = entry.trim_end().split(':').collect::<Vec<_>>()[..]
+        else {
+            return Err(anyhow!(
+                "this machine has no user `{key}`; --file writes a context for another machine"
+            ));
+        };
+        let (uid, gid) = (Uid::from_raw(uid.parse()?), Gid::from_raw(gid.parse()?));
+        // `sudo -E` keeps the variables of another user.
+        let is_own = |path: &PathBuf| {
+            let owner = path.ancestors().find_map(|place| fs::metadata(place).ok());
+            owner.is_some_and(|about| about.uid() == uid.as_raw())
+        };
+        let own = |variable| {
+            std::env::var_os(variable).filter(|_| name.is_none()).map(PathBuf::from).filter(is_own)
+        };
+        let home = own("HOME").unwrap_or_else(|| home.into());
+        let docker = own("DOCKER_CONFIG").unwrap_or_else(|| home.join(".docker"));
+        Ok(User { name: user.to_owned(), uid, gid, home, docker })
+    }
+
+    /// On a thread that has this user's rights.
+    fn act<T: Send>(&self, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
+        let act = || {
+            if self.uid != geteuid() {
+                set_thread_groups(&[])?;
+                set_thread_gid(self.gid)?;
+                set_thread_uid(self.uid)?;
+            }
+            work()
+        };
+        let acted = std::thread::scope(|scope| scope.spawn(act).join());
+        acted.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_context_is_its_users_and_leaves_their_settings_alone() {
+        let home = tempfile::tempdir().unwrap();
+        let (home, docker) = (home.path().to_owned(), home.path().join(".docker"));
+        let uid = if geteuid().is_root() { Uid::from_raw(65_534) } else { geteuid() };
+        std::os::unix::fs::chown(&home, Some(uid.as_raw()), None).unwrap();
+        let user =
+            User { name: "u".to_owned(), uid, gid: rustix::process::getegid(), home, docker };
+        let tls = ["ca.pem", "cert.pem", "key.pem"].map(|name| (name, name.to_owned()));
+        let context =
+            DockerContext { name: "berth".to_owned(), meta: String::new(), tls, api: None };
+        let (file, theirs) = (user.docker.join("config.json"), br#"{"currentContext":"desktop"}"#);
+        let is_current = user.act(|| {
+            write_private(&file, theirs)?;
+            store(&context, &user)
+        });
+        assert!(!is_current.unwrap() && !user.home.join(Profile::FILE).exists());
+        assert_eq!(fs::read(file).unwrap(), theirs);
+        let tls = fs::read_dir(user.docker.join("contexts/tls")).unwrap().next().unwrap().unwrap();
+        let key = fs::metadata(tls.path().join("docker/key.pem")).unwrap();
+        assert_eq!((key.uid(), key.mode() & 0o777), (uid.as_raw(), 0o600));
+    }
+}

@@ -1,0 +1,226 @@
+//! `berth init`: founds a cell on this machine, which is its first scheduler and, unless told otherwise, a host.
+//!
+//! Checks come before any change. The scheduler's configuration is written last, and a machine that has one is
+//! only started: so a run that was cut off can be repeated.
+
+use super::configs::{API, Cell, DEFAULT, Files, NODES, Options, Plan};
+use super::{Layout, START_TIMEOUT, assets, check_first, context, systemd};
+use crate::clock;
+use crate::config::{self, NodeConfig, Role, SchedulerConfig};
+use crate::up::progress;
+use crate::verbs::token::JOIN_SECONDS;
+use crate::verbs::{output, pages};
+use anyhow::{Context, Result, anyhow, ensure};
+use berth_client::view::{GrantView, TokenRequest, VolumeStoreRequest};
+use berth_client::{Client, ListQuery, WriteOptions};
+use berth_model::volume::DEFAULT_STORE;
+use berth_model::{CellId, HostId};
+use berth_node::options::HypervisorKind;
+use berth_wire::pki::{self, Authority};
+use berth_wire::tls::{self, Identity, Tls};
+
+/// Machines that may join with the printed token.
+const HOSTS_PER_TOKEN: u32 = 100;
+
+/// Found a cell on this machine, and print the commands for the others.
+///
+/// Checks the machine, writes /etc/berth, starts the services, and gives you a Docker context. On a machine that has
+/// a cell already, it starts what is not running and prints new commands.
+#[derive(Clone, Debug, clap::Args)]
+pub struct Arguments {
+    /// Only a scheduler: run no container VMs here.
+    #[arg(long, conflicts_with_all = ["datastores", "watchdog", "set"])]
+    no_host: bool,
+    #[command(flatten)]
+    options: Options,
+    /// Write the configuration, and start nothing.
+    #[arg(long)]
+    no_start: bool,
+    /// Go on although a check of `berth doctor` fails.
+    #[arg(long)]
+    ignore_checks: bool,
+    #[command(flatten)]
+    layout: Layout,
+}
+
+pub async fn run(arguments: Arguments) -> Result<()> {
+    let layout = &arguments.layout;
+    layout.require_rights()?;
+    if !arguments.no_start {
+        systemd::require()?;
+    }
+    let file = layout.config(Role::Scheduler);
+    if file.exists() {
+        ensure!(
+            arguments.options == Options::default() && !arguments.no_host,
+            "this machine has a cell already; edit the files in {}, or run `berth init` without \
+             options to start it",
+            layout.etc().display()
+        );
+    } else {
+        found(&arguments).await?;
+    }
+    let scheduler: SchedulerConfig = config::load(&file, &[])?;
+    ensure!(scheduler.join.is_some(), "this scheduler has no authority; run this on the first");
+    let all = [Role::Scheduler, Role::Keeper, Role::Switch, Role::Node].into_iter();
+    let roles: Vec<Role> = all.filter(|role| layout.config(*role).exists()).collect();
+    if arguments.no_start {
+        context::for_operator(layout);
+        return print_commands(layout, &roles);
+    }
+    systemd::start(layout, &roles)?;
+    let client = admin(&scheduler)?;
+    wait("the scheduler", Role::Scheduler, async || Ok(client.cell().await.map(drop)?)).await?;
+    if roles.contains(&Role::Node) {
+        let node: NodeConfig = config::load(&layout.config(Role::Node), &[])?;
+        wait("the node", Role::Node, async || offer_volumes(&client, &node, &scheduler).await)
+            .await?;
+    }
+    context::for_operator(layout);
+    invite(&client, &scheduler).await
+}
+
+async fn found(arguments: &Arguments) -> Result<()> {
+    let (plan, layout) =
+        (Plan::new(arguments.layout.clone(), arguments.options.clone())?, &arguments.layout);
+    let has_authority = layout.authority().join("ca.pem").exists();
+    ensure!(
+        has_authority || !layout.config(Role::Node).exists(),
+        "this machine is a host of a cell already; `berth join --scheduler` makes it a scheduler too"
+    );
+    let (id, cluster) =
+        (HostId::random(&mut rand::rng()), plan.options.cluster.as_deref().unwrap_or(DEFAULT));
+    let cell = Cell {
+        cluster: cluster.to_owned(),
+        schedulers: [("1".to_owned(), plan.at(NODES).to_string())].into(),
+        api: format!("https://{}", plan.at(API)),
+    };
+    let mut files = if arguments.no_host { Vec::new() } else { plan.host(id, &cell)? };
+    files.extend(plan.scheduler(1, cluster, None)?);
+    prepare(&plan, &files, arguments.ignore_checks).await?;
+    let authority = match has_authority {
+        true => Authority::load(&layout.authority())?,
+        false => {
+            Authority::create(&CellId::random(&mut rand::rng()).to_string(), &layout.authority())?
+        }
+    };
+    let (ip, own) = (plan.ip.to_string(), rustix::system::uname());
+    let mut names = vec![ip.as_str(), plan.options.advertise.as_deref().unwrap_or(&ip)];
+    names.extend(own.nodename().to_str().ok().filter(|name| name.is_ascii() && !name.is_empty()));
+    names.dedup();
+    let mut holders = vec![(tls::Role::Scheduler, "1".to_owned())];
+    holders.extend((!arguments.no_host).then(|| (tls::Role::Node, id.to_string())));
+    for (role, id) in holders {
+        let (certificate, key) =
+            authority.issue(&Identity::new(authority.cell(), role, &id), &names)?;
+        let stem = format!("{role}-{id}");
+        pki::keep(&layout.etc(), &stem, authority.certificate_pem(), &certificate, &key)?;
+    }
+    plan.write(&files)?;
+    progress::line(&format!(
+        "founded {} at {ip}; its files are in {}",
+        authority.cell(),
+        layout.etc().display()
+    ));
+    if plan.ip.is_loopback() {
+        progress::line("no other machine reaches this address; --advertise names another");
+    }
+    Ok(())
+}
+
+/// Everything that can fail on this machine alone.
+pub(super) async fn prepare(plan: &Plan, files: &Files, ignore_checks: bool) -> Result<()> {
+    let machine = plan.parse(files)?;
+    check_first(&machine, ignore_checks).await?;
+    plan.layout.make_directories()?;
+    let needs_assets = machine.node.is_some_and(|node| {
+        node.hypervisor == HypervisorKind::Qemu
+            && node.assets_directory == assets::directory(&plan.layout)
+    });
+    if needs_assets { assets::for_host(&plan.layout) } else { Ok(()) }
+}
+
+pub(super) fn print_commands(layout: &Layout, roles: &[Role]) -> Result<()> {
+    let command =
+        |role: &Role| format!("  berth {role} --config {}\n", layout.config(*role).display());
+    output::text(&format!(
+        "Keep these running:\n\n{}",
+        roles.iter().map(command).collect::<String>()
+    ))
+}
+
+/// With a certificate for one day, which is stored only for a moment.
+fn admin(scheduler: &SchedulerConfig) -> Result<Client> {
+    let directory = &scheduler.join.as_ref().context("there is no authority")?.authority;
+    let authority = Authority::load(directory)?.issuing_for(1);
+    let identity = Identity::new(authority.cell(), tls::Role::Client, "berth-init");
+    let files = authority.issue_files(&identity, &[], directory, "berth-init")?;
+    let loaded = Tls::load(&files);
+    [files.certificate, files.key].iter().try_for_each(std::fs::remove_file)?;
+    Ok(Client::new(
+        &[format!("https://{}", context::reachable(scheduler.api.listen))],
+        Some(&loaded?),
+    )?)
+}
+
+pub(super) async fn wait(
+    what: &str,
+    role: Role,
+    is_ready: impl AsyncFn() -> Result<()>,
+) -> Result<()> {
+    progress::line(&format!("waiting for {what}"));
+    let ask = || async { is_ready().await.map_err(|error| format!("{error:#}")) };
+    clock::wait_until(START_TIMEOUT, ask).await.map_err(|reason| {
+        anyhow!(
+            "{what} is not ready: {reason}; see `journalctl -u berth-{role}` and `berth doctor`"
+        )
+    })
+}
+
+/// Once the host is there, new volumes go to its first datastore, unless the endpoint has a store.
+async fn offer_volumes(
+    client: &Client,
+    node: &NodeConfig,
+    scheduler: &SchedulerConfig,
+) -> Result<()> {
+    let host = client.host(&node.host_id.to_string()).await?;
+    ensure!(host.state == "connected", "its host is {}", host.state);
+    let endpoint = &scheduler.docker.endpoint;
+    let stores = client.volume_stores(endpoint, &ListQuery::default()).await?;
+    if let Some(first) = node.datastores.first().filter(|_| stores.items.is_empty()) {
+        let request =
+            VolumeStoreRequest { datastore: Some(first.name.clone()), ..Default::default() };
+        client.set_volume_store(endpoint, DEFAULT_STORE, &request, &WriteOptions::NONE).await?;
+    }
+    Ok(())
+}
+
+async fn invite(client: &Client, scheduler: &SchedulerConfig) -> Result<()> {
+    const PREFIX: &str = "berth-init-";
+    // Its earlier tokens have the same names.
+    let earlier = pages::all(async |query| client.tokens(&query).await).await?;
+    for token in earlier.iter().filter(|token| token.name.starts_with(PREFIX)) {
+        client.revoke_token(&token.id).await?;
+    }
+    let address = context::reachable(scheduler.api.listen);
+    let command = async |name: &str, grant, flag: &str| {
+        let (name, lifetime_seconds) = (format!("{PREFIX}{name}"), Some(JOIN_SECONDS));
+        let request = TokenRequest { name, grant, endpoint: None, lifetime_seconds };
+        let secret = client.create_token(&request).await?.secret;
+        anyhow::Ok(format!("  berth join {address}{flag} --token {secret}\n"))
+    };
+    let hosts =
+        command("hosts", GrantView::JoinNode { host: None, uses: HOSTS_PER_TOKEN }, "").await?;
+    let mut text = format!(
+        "The cell is ready. Within an hour, run this as root on each further host:\n\n{hosts}"
+    );
+    if let [only] = &client.replicas().await?.items[..] {
+        text +=
+            "\nTo survive the loss of this machine, run one of these on each of two others:\n\n";
+        for replica in [only.id + 1, only.id + 2] {
+            let grant = GrantView::JoinScheduler { replica };
+            text += &command(&format!("scheduler-{replica}"), grant, " --scheduler").await?;
+        }
+    }
+    output::text(&text)
+}

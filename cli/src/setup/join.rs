@@ -1,0 +1,222 @@
+//! `berth join`: makes a new machine one of the cell's.
+//!
+//! The authority is fetched from whoever answers and held against the digest in the token; only then is
+//! anything secret sent. The machine's key is made here and stays here.
+
+use super::configs::{Cell, DEFAULT, Options, Plan, RAFT};
+use super::{API_PORT, Layout, init, systemd};
+use crate::config::Role;
+use crate::up::mark::replace_file;
+use crate::up::progress;
+use crate::verbs::output;
+use crate::verbs::secret::Secret;
+use anyhow::{Context, Result, bail, ensure};
+use berth_client::view::{JoinRequest, JoinedView, MemberRole, ReplicaRequest};
+use berth_client::{Client, Security, WriteOptions};
+use berth_model::token::JoinToken;
+use berth_wire::pki;
+use berth_wire::tls::{self, Identity, Pin, Tls, TlsFiles, Trust};
+use std::path::{Path, PathBuf};
+
+/// Make this machine a host or a scheduler of a cell; `berth init` prints the command.
+///
+/// Checks the machine, gets a certificate, writes /etc/berth and starts the services. With --address instead of
+/// SCHEDULER it only gets the certificate.
+#[derive(Clone, Debug, clap::Args)]
+pub struct Arguments {
+    /// The API of a scheduler that lets machines join: HOST or HOST:PORT.
+    #[arg(value_name = "SCHEDULER", required_unless_present = "address")]
+    at: Option<String>,
+    /// From `berth init` or `berth token create --join`.
+    #[arg(long, env = "BERTH_JOIN_TOKEN", hide_env_values = true, value_name = "TOKEN")]
+    token: Secret,
+    /// The token is for a scheduler, not for a host.
+    #[arg(long, conflicts_with_all = ["name", "cluster", "datastores", "watchdog", "set"])]
+    scheduler: bool,
+    #[command(flatten)]
+    options: Options,
+    /// Write the configuration, and start nothing.
+    #[arg(long)]
+    no_start: bool,
+    /// Go on although a check of `berth doctor` fails.
+    #[arg(long)]
+    ignore_checks: bool,
+    #[command(flatten)]
+    layout: Layout,
+    /// Only get a certificate, from the scheduler at this HOST:PORT.
+    #[arg(long, value_name = "ADDRESS", conflicts_with_all = ["at", "scheduler", "advertise", "name", "cluster", "datastores", "watchdog", "set", "port_base", "no_start", "ignore_checks", "root"])]
+    address: Option<String>,
+    /// With --address: where ca.pem, the certificate and its key go.
+    #[arg(long, value_name = "DIR", default_value = "/etc/berth", conflicts_with = "at")]
+    directory: PathBuf,
+}
+
+pub async fn run(arguments: Arguments) -> Result<()> {
+    let token: JoinToken = arguments.token.text().parse()?;
+    if let Some(at) = &arguments.at {
+        return set_up(&arguments, &with_port(at), &token).await;
+    }
+    let client = trusting(arguments.address.as_deref().unwrap_or_default(), &token).await?;
+    let (identity, files, _) = certify(&client, &token, &arguments.directory).await?;
+    output::line(&format!(
+        "this machine is {identity}; certificate and key are {} and {}",
+        files.certificate.display(),
+        files.key.display()
+    ))
+}
+
+fn with_port(at: &str) -> String {
+    match at.parse::<std::net::IpAddr>() {
+        Ok(ip) => std::net::SocketAddr::new(ip, API_PORT).to_string(),
+        Err(_) if at.contains(':') => at.to_owned(),
+        Err(_) => format!("{at}:{API_PORT}"),
+    }
+}
+
+async fn set_up(arguments: &Arguments, at: &str, token: &JoinToken) -> Result<()> {
+    let (layout, api) = (&arguments.layout, format!("https://{at}"));
+    layout.require_rights()?;
+    let own = layout.config(if arguments.scheduler { Role::Scheduler } else { Role::Node });
+    // The token may have one use, so the cell's answer is kept until the services run.
+    let answer = layout.etc().join(format!("joined-{}.json", token.credential.id()));
+    let earlier = std::fs::read(&answer).ok().and_then(|it| serde_json::from_slice(&it).ok());
+    ensure!(
+        earlier.is_some() || !own.exists(),
+        "{} exists: this machine has joined. `systemctl start berth.target` starts it, and `berth \
+         join --address` replaces a lost certificate",
+        own.display()
+    );
+    if !arguments.no_start {
+        systemd::require()?;
+    }
+    let client = trusting(at, token).await?;
+    let ca = layout.etc().join("ca.pem");
+    if let Ok(present) = std::fs::read(&ca) {
+        let is_same = Trust::pinned(&present, Pin(token.authority)).is_ok();
+        ensure!(is_same, "{} is of another cell; a machine belongs to one", ca.display());
+    }
+    let plan = Plan::new(layout.clone(), arguments.options.clone())?;
+    let planned = if arguments.scheduler {
+        plan.scheduler(2, DEFAULT, Some(&api))?
+    } else {
+        plan.some_host()?
+    };
+    init::prepare(&plan, &planned, arguments.ignore_checks).await?;
+
+    let joined: JoinedView = match earlier {
+        Some(joined) => joined,
+        None => certify(&client, token, &layout.etc()).await?.2,
+    };
+    replace_file(&answer, &serde_json::to_vec(&joined)?)?;
+    let identity: Identity = joined.identity.parse()?;
+    let files = plan.tls_files(&format!("{}-{}", identity.role, identity.id));
+    let is_scheduler = identity.role == tls::Role::Scheduler;
+    ensure!(
+        is_scheduler == arguments.scheduler,
+        "the token is for a {}; run this again {} --scheduler",
+        identity.role,
+        if is_scheduler { "with" } else { "without" }
+    );
+    let configs = match is_scheduler {
+        true => {
+            let cluster = joined.clusters.first().map_or(DEFAULT, String::as_str);
+            plan.scheduler(identity.id.parse()?, cluster, Some(&api))?
+        }
+        false => plan.host(identity.id.parse()?, &cell(&plan, joined, &api)?)?,
+    };
+    plan.write(&configs)?;
+    let roles: Vec<Role> = configs.iter().map(|(role, _)| *role).collect();
+    let replica =
+        ReplicaRequest { id: identity.id.parse().unwrap_or(0), address: plan.at(RAFT).to_string() };
+    let add = format!("berth replica add {} {}", replica.id, replica.address);
+    if arguments.no_start {
+        init::print_commands(layout, &roles)?;
+        return if is_scheduler {
+            output::line(&format!("\nThen, as an admin: {add}"))
+        } else {
+            Ok(())
+        };
+    }
+    systemd::start(layout, &roles)?;
+    let client = Client::new(&[api], Some(&Tls::load(&files)?))?;
+    if is_scheduler {
+        let added = init::wait("the scheduler", Role::Scheduler, async || {
+            add_replica(&client, &replica).await
+        });
+        added.await.with_context(|| format!("an admin can finish this with `{add}`"))?;
+        progress::line(
+            "a cell should have three or five schedulers; `berth replica list` shows them",
+        );
+        std::fs::remove_file(answer)?;
+        return output::line(&format!("this machine is scheduler {}", replica.id));
+    }
+    init::wait("the node", Role::Node, async || {
+        // A node may ask about its host only once the cell knows that.
+        client.host_drain(&identity.id).await.map(drop).ok().context("the cell has not heard it")
+    })
+    .await?;
+    std::fs::remove_file(answer)?;
+    output::line(&format!("this machine is host {}", plan.name))
+}
+
+fn cell(plan: &Plan, joined: JoinedView, api: &str) -> Result<Cell> {
+    ensure!(
+        !joined.schedulers.is_empty(),
+        "that scheduler is too old; upgrade it, or use --address"
+    );
+    let cluster = match (&plan.options.cluster, &joined.clusters[..]) {
+        (Some(wanted), all) if all.contains(wanted) => wanted.clone(),
+        (None, [only]) => only.clone(),
+        (_, all) => bail!("name one of the cell's clusters with --cluster: {}", all.join(", ")),
+    };
+    Ok(Cell { cluster, schedulers: joined.schedulers, api: api.to_owned() })
+}
+
+async fn add_replica(client: &Client, replica: &ReplicaRequest) -> Result<()> {
+    let options = WriteOptions { wait_seconds: Some(10), ..WriteOptions::default() };
+    let all = client.add_replica(replica, &options).await?.items;
+    let role = all.iter().find(|member| member.id == replica.id).map(|member| member.role);
+    ensure!(matches!(role, Some(MemberRole::Voter | MemberRole::Leader)), "it has not caught up");
+    Ok(())
+}
+
+/// A client of the scheduler at `address`, if that has the authority that the token names.
+async fn trusting(address: &str, token: &JoinToken) -> Result<Client> {
+    let servers = [format!("https://{address}")];
+    let anybody = Trust::anybody().context("TLS could not be set up")?;
+    let stranger = Client::with(&servers, Security::Authority(&anybody))?;
+    let pem = stranger.authority().await.context("cannot fetch the cell's authority")?;
+    let trust = Trust::pinned(pem.as_bytes(), Pin(token.authority))
+        .with_context(|| format!("{address} was not trusted, and was told nothing"))?;
+    Ok(Client::with(&servers, Security::Authority(&trust))?)
+}
+
+async fn certify(
+    client: &Client,
+    token: &JoinToken,
+    directory: &Path,
+) -> Result<(Identity, TlsFiles, JoinedView)> {
+    // The token may be good for one machine alone: whatever can fail here does so before it is shown.
+    pki::prepare(directory)?;
+    let (signing_request, key) = pki::request()?;
+    let request = JoinRequest { token: token.credential.reveal(), signing_request };
+    let joined = client.join(&request).await.context("the cell did not take this machine")?;
+    let identity: Identity = joined.identity.parse().context("the answer names nobody")?;
+    let stem = format!("{}-{}", identity.role, identity.id);
+    let files = pki::keep(directory, &stem, &joined.authorities, &joined.certificate, &key)?;
+    Ok((identity, files, joined))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_port_of_a_scheduler_may_be_left_out() {
+        let given = ["s1", "s1:9", "192.0.2.1", "::1", "[::1]:9"];
+        assert_eq!(
+            given.map(with_port),
+            ["s1:7101", "s1:9", "192.0.2.1:7101", "[::1]:7101", "[::1]:9"]
+        );
+    }
+}

@@ -1,0 +1,96 @@
+//! Sets a machine up as part of a cell, and what an installed berth needs beside that.
+//!
+//! | file | holds |
+//! |---|---|
+//! | `init`, `join` | the first machine, and the others |
+//! | `configs` | the configuration files that both write |
+//! | `systemd` | units, and starting them |
+//! | `assets` | the guest kernel and initramfs |
+//! | `context` | a user's Docker context |
+//! | `shutdown` | what a host does before it shuts down |
+//! | `manual` | man pages and shell completions |
+
+pub mod assets;
+pub mod configs;
+pub mod context;
+pub mod init;
+pub mod join;
+pub mod manual;
+pub mod shutdown;
+mod systemd;
+
+use crate::config::Role;
+use crate::doctor;
+use anyhow::{Context as _, Result, ensure};
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+const PORT_BASE: u16 = 7100;
+pub const API_PORT: u16 = PORT_BASE + 1;
+/// For a service to serve; a node boots a guest first.
+const START_TIMEOUT: Duration = Duration::from_secs(300);
+
+/// Where an installed berth has its files.
+#[derive(Clone, Debug, clap::Args)]
+pub struct Layout {
+    /// Use etc/berth, var/lib/berth and run/berth below this directory.
+    #[arg(long, value_name = "DIR", default_value = "/", value_parser = parse_root)]
+    root: PathBuf,
+}
+
+impl Layout {
+    pub fn etc(&self) -> PathBuf {
+        self.root.join("etc/berth")
+    }
+
+    pub fn config(&self, role: Role) -> PathBuf {
+        self.etc().join(format!("{role}.toml"))
+    }
+
+    fn authority(&self) -> PathBuf {
+        self.etc().join("pki")
+    }
+
+    fn state(&self, name: &str) -> PathBuf {
+        self.root.join("var/lib/berth").join(name)
+    }
+
+    fn run(&self) -> PathBuf {
+        self.root.join("run/berth/node")
+    }
+
+    /// Fails before anything is made if this user cannot set the machine up.
+    fn require_rights(&self) -> Result<()> {
+        let is_root = rustix::process::geteuid().is_root();
+        ensure!(is_root || self.root != Path::new("/"), "this needs root; run it with sudo");
+        Ok(())
+    }
+
+    /// Disks and keys are for root alone.
+    fn make_directories(&self) -> Result<()> {
+        for directory in [self.etc(), self.state("")] {
+            let make = || {
+                std::fs::create_dir_all(directory.parent().unwrap_or(&directory))?;
+                std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&directory)
+            };
+            make().with_context(|| format!("cannot make {}", directory.display()))?;
+        }
+        Ok(())
+    }
+}
+
+fn parse_root(text: &str) -> std::io::Result<PathBuf> {
+    std::path::absolute(text)
+}
+
+/// Runs the doctor's checks on what is about to be set up.
+async fn check_first(planned: &doctor::Machine, ignore: bool) -> Result<()> {
+    let findings = doctor::examine(planned, doctor::Stage::Planned).await;
+    doctor::warn(&findings);
+    ensure!(
+        ignore || doctor::failures(&findings) == 0,
+        "nothing was changed; fix the failures above, or go on with --ignore-checks"
+    );
+    Ok(())
+}

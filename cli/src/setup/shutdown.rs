@@ -1,0 +1,36 @@
+//! What berth-shutdown.service runs when it stops: if the host is shutting down, the cell applies the cluster's
+//! shutdown policy to it, and this waits until the host is empty.
+
+use super::systemd;
+use crate::config::{self, NodeConfig};
+use crate::daemon::renewal::schedulers_of_node;
+use crate::up::progress;
+use crate::verbs::mobility::drain;
+use anyhow::{Context, Result};
+use berth_client::view::ShutdownRequest;
+use berth_client::{Client, WriteOptions};
+use berth_wire::tls::Tls;
+use std::path::Path;
+
+/// Less than the unit's `TimeoutStopSec`.
+const TIMEOUT_SECONDS: u32 = 14 * 60;
+
+pub async fn run(config: &Path) -> Result<()> {
+    if systemd::state().as_deref() != Some("stopping") {
+        return Ok(());
+    }
+    let node: NodeConfig = config::load(config, &[])?;
+    let client = Client::new(&schedulers_of_node(&node), Some(&Tls::load(&node.tls.files())?))?;
+    let (id, reboot) = (node.host_id.to_string(), is_reboot(&systemd::systemctl(&["list-jobs"])?));
+    let request = ShutdownRequest { reboot, policy: None };
+    let begun = client.shut_down_host(&id, &request, &WriteOptions::NONE).await;
+    let begun = begun.context("the cell was not told, so container VMs here lose their power")?;
+    drain::require_empty(&drain::await_empty(&client, begun, TIMEOUT_SECONDS).await?)?;
+    progress::line(&format!("{} is empty", node.host_name));
+    Ok(())
+}
+
+fn is_reboot(jobs: &str) -> bool {
+    let mut words = jobs.split_whitespace();
+    words.any(|word| ["reboot.target", "kexec.target", "soft-reboot.target"].contains(&word))
+}

@@ -1,0 +1,111 @@
+//! berth's systemd units. The Debian package installs them; any other berth writes them with its own paths.
+
+use super::Layout;
+use crate::config::Role;
+use crate::up::mark::replace_file;
+use anyhow::{Context, Result, ensure};
+use std::path::Path;
+use std::process::Command;
+
+macro_rules! unit {
+    ($name:literal) => {
+        ($name, include_str!(concat!("../../systemd/", $name)))
+    };
+}
+
+const UNITS: [(&str, &str); 8] = [
+    unit!("berth.target"),
+    unit!("berth.slice"),
+    unit!("berth-scheduler.service"),
+    unit!("berth-node.service"),
+    unit!("berth-keeper.service"),
+    unit!("berth-switch.service"),
+    unit!("berth-vms.service"),
+    unit!("berth-shutdown.service"),
+];
+const PACKAGED_PROGRAM: &str = "/usr/bin/berth";
+
+pub fn require() -> Result<()> {
+    ensure!(
+        state().is_some(),
+        "systemd does not run on this machine; with --no-start the configuration is written for \
+         another service manager, and `berth up` runs a cell without one"
+    );
+    Ok(())
+}
+
+/// Such as `running` or `stopping`; `None` if systemd does not run.
+pub fn state() -> Option<String> {
+    let output = Command::new("systemctl").arg("is-system-running").output().ok()?;
+    let state = String::from_utf8_lossy(&output.stdout).trim().to_owned();
+    (!["", "offline", "unknown"].contains(&state.as_str())).then_some(state)
+}
+
+/// Starts the services of these roles, now and at each boot.
+pub fn start(layout: &Layout, roles: &[Role]) -> Result<()> {
+    let program = std::env::current_exe().context("cannot find this program")?;
+    let is_packaged = program == Path::new(PACKAGED_PROGRAM)
+        && layout.root.join("usr/lib/systemd/system/berth.target").exists();
+    if !is_packaged {
+        let directory = layout.root.join("etc/systemd/system");
+        std::fs::create_dir_all(&directory)
+            .with_context(|| format!("cannot make {}", directory.display()))?;
+        for (name, text) in UNITS {
+            replace_file(&directory.join(name), adapt(text, &program, &layout.root)?.as_bytes())?;
+        }
+        systemctl(&["daemon-reload"])?;
+    }
+    let units: Vec<String> = roles.iter().map(|role| format!("berth-{role}.service")).collect();
+    let units = units.iter().map(String::as_str);
+    let arguments: Vec<&str> =
+        ["enable", "--now", "berth.target"].into_iter().chain(units).collect();
+    systemctl(&arguments).map(drop)
+}
+
+pub fn systemctl(arguments: &[&str]) -> Result<String> {
+    let output =
+        Command::new("systemctl").args(arguments).output().context("cannot run systemctl")?;
+    let errors = String::from_utf8_lossy(&output.stderr);
+    ensure!(
+        output.status.success(),
+        "`systemctl {}` failed: {}",
+        arguments.join(" "),
+        errors.trim()
+    );
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+}
+
+fn adapt(unit: &str, program: &Path, root: &Path) -> Result<String> {
+    // systemd has a syntax for anything else, which differs between its settings.
+    let plain = |path: &Path| {
+        let is_plain = |it: char| it.is_ascii_alphanumeric() || "/._-+".contains(it);
+        let text = path.to_str().filter(|text| text.chars().all(is_plain)).map(str::to_owned);
+        text.with_context(|| format!("{} has characters that a unit cannot take", path.display()))
+    };
+    let (etc, assets) =
+        (plain(&root.join("etc/berth"))?, format!(" assets --root {}\n", plain(root)?));
+    let unit = unit.replace(" /etc/berth", &format!(" {etc}")).replace(" assets\n", &assets);
+    Ok(unit.replace(PACKAGED_PROGRAM, &plain(program)?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_unit_gets_the_paths_of_this_installation_or_is_refused() {
+        let (_, node) = UNITS.into_iter().find(|(name, _)| *name == "berth-node.service").unwrap();
+        let unit = adapt(node, Path::new("/opt/bin/berth"), Path::new("/srv")).unwrap();
+        assert!(unit.contains("ExecStart=/opt/bin/berth node --config /srv/etc/berth/node.toml\n"));
+        assert!(unit.contains("ExecStartPre=-/opt/bin/berth assets --root /srv\n"), "{unit}");
+        assert!(adapt(node, Path::new("/opt/50% off/berth"), Path::new("/")).is_err());
+    }
+
+    #[test]
+    fn the_package_and_berth_init_have_the_same_units_and_vms_are_in_the_delegated_group() {
+        let directory = concat!(env!("CARGO_MANIFEST_DIR"), "/systemd");
+        assert_eq!(std::fs::read_dir(directory).unwrap().count(), UNITS.len());
+        let group = format!("GROUP=/sys/fs/cgroup{}\n", super::super::configs::CGROUP);
+        assert!(UNITS.iter().any(|(_, text)| text.contains(&group) && text.contains("Delegate=")));
+    }
+}

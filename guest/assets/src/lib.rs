@@ -1,0 +1,27 @@
+//! Makes the guest assets: Debian's cloud kernel, its modules, and an initramfs with the guest agent.
+//!
+//! `berth assets` and `cargo xtask` both use it. It depends on no other crate of berth, so that `cargo xtask` is
+//! quick to build. It fetches with apt, and never installs a kernel.
+
+mod assemble;
+pub mod cache;
+pub mod elf;
+mod initramfs;
+pub mod install;
+pub mod kernel;
+mod kernel_modules;
+pub mod packages;
+pub mod process;
+
+pub use assemble::assemble;
+
+use std::io::IsTerminal as _;
+
+/// A line about progress, set apart from the output of the programs that run in between.
+pub fn say(text: &str) {
+    if std::io::stderr().is_terminal() {
+        eprintln!("\x1b[1m== {text}\x1b[0m");
+    } else {
+        eprintln!("== {text}");
+    }
+}

@@ -1,0 +1,81 @@
+//! The mounts of this process, as `/proc/self/mountinfo` lists them.
+
+use std::ffi::OsString;
+use std::io;
+use std::os::unix::ffi::OsStringExt as _;
+use std::path::{Path, PathBuf};
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Mount {
+    pub point: PathBuf,
+    /// The file system, such as `nfs4`.
+    pub kind: String,
+    /// Of the mount and of its file system.
+    pub options: Vec<String>,
+}
+
+impl Mount {
+    pub fn has(&self, option: &str) -> bool {
+        self.options.iter().any(|own| own == option)
+    }
+}
+
+pub fn here() -> io::Result<Vec<Mount>> {
+    Ok(parse(&String::from_utf8_lossy(&std::fs::read("/proc/self/mountinfo")?)))
+}
+
+/// The mount that holds `path`, which must be canonical.
+pub fn holding<'a>(mounts: &'a [Mount], path: &Path) -> Option<&'a Mount> {
+    // Of two at one point the later hides the earlier.
+    let above = mounts.iter().filter(|mount| path.starts_with(&mount.point));
+    above.max_by_key(|mount| mount.point.as_os_str().len())
+}
+
+pub fn parse(mountinfo: &str) -> Vec<Mount> {
+    let mount = |line: &str| {
+        let (mount, file_system) = line.split_once(" - ")?;
+        let (mut mount, mut file_system) = (mount.split(' '), file_system.split(' '));
+        let (point, kind) = (unescaped(mount.nth(4)?), file_system.next()?.to_owned());
+        let options = [mount.next(), file_system.nth(1)].into_iter().flatten();
+        let options = options.flat_map(|list| list.split(',')).map(str::to_owned).collect();
+        Some(Mount { point, kind, options })
+    };
+    mountinfo.lines().filter_map(mount).collect()
+}
+
+/// Spaces and the like are written in octal in `mountinfo`.
+fn unescaped(text: &str) -> PathBuf {
+    let mut bytes = Vec::with_capacity(text.len());
+    let mut rest = text.as_bytes();
+    while let Some((first, behind)) = rest.split_first() {
+        let digits = behind.get(..3).and_then(|digits| std::str::from_utf8(digits).ok());
+        match digits.and_then(|digits| u8::from_str_radix(digits, 8).ok()) {
+            Some(byte) if *first == b'\\' => {
+                bytes.push(byte);
+                rest = &behind[3..];
+            }
+            Some(_) | None => {
+                bytes.push(*first);
+                rest = behind;
+            }
+        }
+    }
+    PathBuf::from(OsString::from_vec(bytes))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_path_is_held_by_the_deepest_and_latest_mount_above_it() {
+        let mounts = parse(
+            "1 0 8:1 / / rw - ext4 /dev/sda1 rw\n\
+             2 1 0:3 / /mnt/a\\040b rw shared:2 - autofs systemd-1 rw,fd=5\n\
+             3 2 0:4 / /mnt/a\\040b rw,noatime - nfs4 filer:/x rw,vers=4.2,hard\n",
+        );
+        let holder = |path: &str| holding(&mounts, Path::new(path)).unwrap();
+        assert_eq!([&holder("/mnt/a b/c").kind, &holder("/mnt/a bc").kind], ["nfs4", "ext4"]);
+        assert!(holder("/mnt/a b").has("hard") && holder("/mnt/a b").has("noatime"));
+    }
+}

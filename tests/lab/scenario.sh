@@ -1,0 +1,181 @@
+#!/bin/bash
+# Runs on the lab host at each boot; see xtask/src/lab.rs. /media has the package and an image. The first check that
+# fails ends it. It leaves its status and the journal in /lab.
+set -eEuo pipefail
+STATE=/var/lib/lab
+LEASE=30
+
+finish() {
+    journalctl --no-pager -o short-monotonic > /lab/journal
+    echo "$1" > /lab/status
+    systemctl poweroff --force --force
+}
+trap '[ $BASH_SUBSHELL != 0 ] || { echo "FAILED at line $LINENO: $BASH_COMMAND"; finish 1; }' ERR
+step() { echo "== $(cut -d. -f1 /proc/uptime) s: $*"; }
+await() { # SECONDS COMMAND...
+    local deadline=$((SECONDS + $1))
+    shift
+    until "$@" > /tmp/await 2>&1; do
+        [ $SECONDS -lt $deadline ] || { echo "timed out: $*"; cat /tmp/await; return 1; }
+        sleep 2
+    done
+}
+same() { [ "$1" = "$2" ] || { echo "expected '$2', got '$1'"; return 1; }; }
+next_boot() { echo "$1" > $STATE/phase; sync; }
+
+vm() { berth get container-vm app -o json | jq -r "$1"; }
+started() { docker inspect -f '{{.State.Running}} {{.State.StartedAt}}' app; }
+has_restarted() { local now; now=$(started) && [[ $now == true* && $now != "$1" ]]; }
+group() { echo /sys/fs/cgroup/machine.slice/berth-vms.service/berth-h?-*/berth-"$(docker inspect -f '{{.Id}}' app)"-*; }
+qemu() { head -1 "$(group)/cgroup.procs"; }
+metric() { curl -s 127.0.0.1:7161/metrics | grep -E "$1"; }
+writes() { timeout 100 docker exec app sh -c 'for f in /f /data/f; do dd if=/dev/urandom of=$f bs=4k count=3 conv=fsync || exit; done' 2> /dev/null; }
+is_frozen() { [ "$(cat "$1/cgroup.freeze")" = 1 ]; }
+is_past() { [ $SECONDS -ge "$1" ]; }
+
+assert_jailed() { # PID
+    local uid
+    uid=$(awk '/^Uid/ { print $2 }' "/proc/$1/status")
+    [ "$uid" -ge $((0x70000000)) ]
+    same "$(ls "/proc/$1/root" | xargs)" 'dev etc nics'
+    grep -q '^Seccomp:.2' "/proc/$1/status"
+    [ "$(cat "/proc/$1/oom_score_adj")" -ge 0 ]
+}
+
+install() {
+    step 'an NFS 4.2 datastore, as docs/hosts.md has it'
+    mkdir -p /srv/shared /mnt/shared
+    echo '/srv/shared 192.0.2.0/24(rw,sync,no_root_squash,no_subtree_check)' > /etc/exports
+    printf '[nfsd]\ngrace-time=10\n' > /etc/nfs.conf.d/lab.conf
+    echo '192.0.2.1:/srv/shared /mnt/shared nfs vers=4.2,hard,lookupcache=positive,x-systemd.after=nfs-server.service 0 0' >> /etc/fstab
+    systemctl daemon-reload
+    systemctl restart nfs-server
+    systemctl start mnt-shared.mount
+
+    step 'apt install, berth init'
+    apt-get install -qy /media/berth.deb
+    [ -s /usr/share/man/man1/berth-init.1.gz ]
+    [ -s /usr/share/bash-completion/completions/berth ]
+    # Nested guests take minutes to boot.
+    berth init --advertise cell.example --datastore shared=/mnt/shared --watchdog /dev/watchdog \
+        --set deadlines.boot_seconds=600 --set deadlines.setup_seconds=300 --set accelerator=kvm \
+        --set clones.idle=1 --set clones.most=1
+    berth ha set default --lease-seconds $LEASE > /dev/null
+    step 'the QEMU that makes the template is jailed'
+    await 60 pgrep -f 'share.:true'
+    local template
+    template=$(pgrep -f 'share.:true')
+    await 120 grep '^Uid:.[1-9]' "/proc/$template/status"
+    assert_jailed "$template"
+    berth doctor
+    docker load -i /media/busybox.tar
+
+    step 'a container is a clone, under KVM, jailed, and writes its disk and a volume on NFS'
+    await 900 metric '^berth_node_spare_machines(\{.*\})? 1'
+    docker run -d --pull=never --name app -v data:/data busybox \
+        sh -c 'trap "echo stopped >> /data/stops; exit" TERM; while :; do sleep 1; done'
+    journalctl -u berth-node | grep -c 'machine is a clone'
+    local pid
+    pid=$(qemu)
+    assert_jailed "$pid"
+    ls -l "/proc/$pid/fd" | grep -c kvm-vcpu
+    writes
+    berth get hosts | grep strong
+}
+
+restart_services() {
+    step 'restarting, upgrading and removing the services stops no container'
+    local before pid
+    before=$(started)
+    pid=$(qemu)
+    systemctl restart berth.target
+    await 300 writes
+    apt-get remove -qy berth
+    [ -s /etc/berth/node.toml ]
+    [ -d /var/lib/berth/scheduler ]
+    apt-get install -qy /media/berth.deb
+    await 300 writes
+    same "$(started) $(qemu)" "$before $pid"
+}
+
+nfs_outage() {
+    step 'an NFS outage under a writer freezes the container, and resets nothing'
+    local before group
+    before=$(started)
+    group=$(group)
+    docker exec -d app sh -c 'while :; do dd if=/dev/zero of=/data/g bs=4k count=1 conv=fsync; done'
+    await 60 docker exec app test -s /data/g
+    nft -f - <<< 'table inet lab { chain in { type filter hook input priority 0; tcp dport 2049 drop; }; }'
+    await $((LEASE + 30)) is_frozen "$group"
+    # The watchdog would fire within the lease.
+    await $((LEASE + 10)) is_past $((SECONDS + LEASE / 2))
+    nft delete table inet lab
+    await 400 writes
+    same "$(started)" "$before"
+
+    step 'after the server has expired its locks, the container is restarted with working disks'
+    for client in /proc/fs/nfsd/clients/*/ctl; do echo expire > "$client"; done
+    await 900 has_restarted "$before"
+    await 300 writes
+    berth incident list | grep 'datastore-lost.* 1 / 1'
+}
+
+reboot_host() {
+    step 'a reboot stops the container in order'
+    started > $STATE/started
+    next_boot rebooted
+    systemctl reboot
+}
+
+after_reboot() {
+    step 'after the reboot it runs again'
+    await 900 has_restarted "$(cat $STATE/started)"
+    same "$(docker exec app cat /data/stops)" stopped
+    assert_jailed "$(qemu)"
+}
+
+migrate() {
+    step 'a second node joins, and the container migrates live under KVM'
+    berth join cell.example --token "$(berth token create h2 --join node)" --name h2 --root /h2 --port-base 7200 \
+        --datastore shared=/mnt/shared --set clones.enabled=false --set accelerator=kvm \
+        --set deadlines.boot_seconds=600 --no-start
+    for role in node switch keeper; do
+        systemd-run -q -u h2-$role -p KillMode=process berth $role --config /h2/etc/berth/$role.toml
+    done
+    await 300 sh -c 'berth get hosts | grep "^h2 .* connected"'
+    local before
+    before=$(started)
+    for host in h2 h1; do
+        berth migrate app --to $host
+        same "$(vm .host) $(started)" "$host $before"
+        await 120 writes
+    done
+    ls -l "/proc/$(qemu)/fd" | grep -c kvm-vcpu
+    systemctl stop h2-node h2-switch h2-keeper
+}
+
+hang_keeper() {
+    step 'the watchdog resets the host when its keeper hangs'
+    started > $STATE/started
+    next_boot reset
+    systemctl kill --signal=STOP berth-keeper
+    await $((LEASE + 20)) false
+}
+
+after_reset() {
+    step 'after the reset the container runs again, without having been stopped'
+    await 900 has_restarted "$(cat $STATE/started)"
+    same "$(docker exec app cat /data/stops)" stopped
+    writes
+}
+
+mkdir -p $STATE
+phase=$(cat $STATE/phase 2> /dev/null || echo first)
+# Unless it is expected, a reset ends the scenario at the next boot.
+next_boot unexpected
+case $phase in
+first) install; restart_services; nfs_outage; reboot_host ;;
+rebooted) after_reboot; migrate; hang_keeper ;;
+reset) after_reset; step 'all checks passed'; finish 0 ;;
+*) echo 'FAILED: the host was reset'; finish 1 ;;
+esac

@@ -1,0 +1,188 @@
+//! `berth init`, `join`, `context` and `doctor`, with hosts that run no guests. A script stands in for systemctl and
+//! runs the `ExecStart` of the units that berth wrote. `cargo xtask lab` has real systemd.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::PathBuf;
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use berth_tests::docker::{Outcome, finish};
+use berth_tests::install::{refused, text};
+use berth_tests::{from_environment, wait};
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::Value;
+
+const SYSTEMCTL: &str = r#"#!/bin/sh
+case $1 in
+is-system-running) cat "$ROOT/state" 2> /dev/null || echo running ;;
+list-jobs) echo '7 reboot.target start waiting' ;;
+enable)
+    shift 3
+    for unit; do
+        [ ! -e "$ROOT/$unit.pid" ] || continue
+        $(sed -n 's/^ExecStart=//p' "$ROOT/etc/systemd/system/$unit") > "$ROOT/$unit.log" 2>&1 &
+        echo $! > "$ROOT/$unit.pid"
+    done ;;
+esac
+"#;
+const TIMEOUT: Duration = Duration::from_secs(60);
+const HOST: [&str; 2] = ["--set", "hypervisor=simulated"];
+
+/// A root directory, which is its user's home too. Its services end with it.
+struct Machine {
+    root: tempfile::TempDir,
+    ports: u16,
+}
+
+impl Machine {
+    fn new(ports: u16) -> Machine {
+        let machine = Machine { root: tempfile::tempdir().expect("a directory"), ports };
+        let script = machine.path("systemctl");
+        fs::write(&script, SYSTEMCTL).expect("a script");
+        fs::set_permissions(script, fs::Permissions::from_mode(0o755)).expect("its mode");
+        machine
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.root.path().join(name)
+    }
+
+    fn run(&self, program: &str, arguments: &[&str]) -> Outcome {
+        let root = text(self.root.path());
+        let mut command = Command::new(program);
+        command.env_clear().args(arguments).env("HOME", root).env("ROOT", root);
+        command.env("PATH", format!("{root}:{}", from_environment("PATH"))).stdin(Stdio::null());
+        let child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
+        finish(child.expect("the program is there"), &arguments.join(" "))
+    }
+
+    fn berth(&self, arguments: &[&str]) -> Outcome {
+        self.run(&from_environment("BERTH_BIN"), arguments)
+    }
+
+    /// A command that works on this machine's files.
+    fn local(&self, arguments: &[&str]) -> Outcome {
+        self.berth(&[arguments, &["--root", text(self.root.path())]].concat())
+    }
+
+    fn set_up(&self, command: &[&str], more: &[&str]) -> Outcome {
+        let ports = self.ports.to_string();
+        self.local(&[command, more, &["--advertise", "localhost", "--port-base", &ports]].concat())
+    }
+
+    fn json(&self, arguments: &[&str]) -> Value {
+        let printed = self.berth(&[arguments, &["-o", "json"]].concat()).expect_success("a list");
+        serde_json::from_str(&printed).expect("JSON")
+    }
+
+    fn stop(&self, unit: &str) {
+        let file = self.path(&format!("berth-{unit}.service.pid"));
+        let Ok(pid) = fs::read_to_string(&file) else { return };
+        let pid = pid.trim().parse().ok().and_then(Pid::from_raw).expect("a pid");
+        let _ended_by_itself = kill_process(pid, Signal::KILL);
+        wait::until(TIMEOUT, "the service ends", || {
+            let line = fs::read(format!("/proc/{}/cmdline", pid.as_raw_nonzero()));
+            if line.unwrap_or_default().is_empty() { Ok(()) } else { Err(unit.to_owned()) }
+        });
+        fs::remove_file(file).expect("it was just read");
+    }
+}
+
+impl Drop for Machine {
+    fn drop(&mut self) {
+        ["node", "keeper", "switch", "scheduler"].into_iter().for_each(|unit| self.stop(unit));
+    }
+}
+
+/// The `berth join` commands in what `berth init` printed, without the program.
+fn join_commands(printed: &str) -> Vec<Vec<&str>> {
+    let commands = printed.lines().filter_map(|line| line.trim().strip_prefix("berth "));
+    commands.map(|command| command.split(' ').collect()).collect()
+}
+
+#[test]
+fn one_command_a_machine_makes_a_cell_that_docker_reaches_over_tls() {
+    let [first, host, second, third] = [30_000, 30_100, 30_200, 30_300].map(Machine::new);
+    let printed = first.set_up(&["init", "--name", "h1"], &HOST).expect_success("init");
+    let [as_host, as_second, as_third] = &join_commands(&printed)[..] else { panic!("{printed}") };
+    host.set_up(as_host, &["--name", "h2", HOST[0], HOST[1]]).expect_success("a host joins");
+    // The token has one use, which neither a mistake nor a late start takes away.
+    let as_no_scheduler: Vec<&str> =
+        as_second.iter().copied().filter(|it| *it != "--scheduler").collect();
+    refused(&second.set_up(&as_no_scheduler, &HOST), "with --scheduler");
+    second.set_up(as_second, &["--no-start"]).expect_success("its configuration");
+    second.set_up(as_second, &[]).expect_success("a scheduler joins");
+    third.set_up(as_third, &[]).expect_success("another joins");
+    let hosts = first.berth(&["get", "hosts"]).expect_success("hosts");
+    assert_eq!(hosts.matches(" connected ").count(), 2, "{hosts}");
+    let replicas = first.berth(&["replica", "list"]).expect_success("replicas");
+    assert_eq!(replicas.matches(" voter ").count(), 2, "{replicas}");
+    for machine in [&first, &host, &second] {
+        machine.local(&["doctor"]).expect_success("doctor");
+    }
+
+    first.run("docker", &["--context", "berth", "volume", "create", "data"]).expect_success("own");
+    let archive = first.path("bob.tar");
+    first
+        .local(&["context", "create", "--user", "bob", "--file", text(&archive)])
+        .expect_success("bob");
+    host.run("docker", &["context", "import", "cell", text(&archive)]).expect_success("import");
+    let volumes = host.run("docker", &["--context", "cell", "volume", "ls", "-q"]);
+    assert_eq!(volumes.expect_success("imported").trim(), "data");
+
+    refused(&first.set_up(&["init"], &[]), "has a cell already");
+    refused(&host.set_up(as_host, &[]), "has joined");
+    refused(&second.local(&["context", "create"]), "authority");
+    host.stop("keeper");
+    host.stop("node");
+    let ill = host.local(&["doctor"]);
+    assert!(ill.code == Some(1) && ill.stdout.contains("systemctl start berth-node"), "{ill:?}");
+}
+
+#[test]
+fn a_failed_check_changes_nothing() {
+    let machine = Machine::new(30_400);
+    let _taken = std::net::TcpListener::bind("127.0.0.1:30411").expect("a free port");
+    refused(&machine.set_up(&["init"], &HOST), "127.0.0.1:30411 is in use");
+    fs::write(machine.path("state"), "offline").expect("a file");
+    refused(&machine.set_up(&["init"], &HOST), "--no-start");
+    assert!(!machine.path("etc").exists() && !machine.path("var").exists());
+}
+
+#[test]
+fn certificates_renew_themselves_and_a_host_announces_its_reboot() {
+    let machine = Machine::new(30_500);
+    machine.set_up(&["init", "--name", "h1", "--no-start"], &HOST).expect_success("init");
+    let (etc, config) = (machine.path("etc/berth"), machine.path("etc/berth/node.toml"));
+    let node = fs::read_to_string(&config).expect("the node's configuration");
+    let id = node.lines().find_map(|line| line.strip_prefix("host_id = ")).expect("an id");
+    let short = [("scheduler", "1"), ("node", id.trim_matches('"'))].map(|(role, id)| {
+        let holder = ["ca", "issue", "--role", role, "--id", id, "--days", "30"];
+        let pki = etc.join("pki");
+        let place = ["--directory", text(&pki), "--out", text(&etc)];
+        machine.berth(&[&holder[..], &place].concat()).expect_success("a short certificate");
+        let file = etc.join(format!("{role}-{id}.pem"));
+        (fs::read(&file).expect("it is there"), file)
+    });
+    machine.local(&["init"]).expect_success("the start");
+    for (before, file) in short {
+        wait::until(TIMEOUT, "the certificate is renewed", || {
+            if fs::read(&file).is_ok_and(|now| now != before) {
+                Ok(())
+            } else {
+                Err(text(&file).to_owned())
+            }
+        });
+    }
+
+    let is_in_maintenance = || {
+        machine.berth(&["shutdown-hook", "--config", text(&config)]).expect_success("the hook");
+        machine.json(&["get", "host", "h1"])["maintenance"] == true
+    };
+    assert!(!is_in_maintenance(), "only the unit was stopped");
+    fs::write(machine.path("state"), "stopping").expect("a file");
+    assert!(is_in_maintenance());
+    let status = machine.json(&["host", "status", "h1"]);
+    assert_eq!(status["shutdown"], "freeze", "{status}");
+}

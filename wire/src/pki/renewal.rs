@@ -1,0 +1,90 @@
+//! Renewal: a certificate with the identity, names and lifetime of an earlier one.
+//!
+//! It also keeps that one's time of issue. So a revocation of the earlier certificate covers the renewed one, even
+//! if both happen at the same moment.
+
+use super::{Authority, DAY, ISSUED_DAYS, PkiError, files};
+use crate::identity::Peer;
+use rcgen::{CertificateParams, CertificateSigningRequestParams, KeyPair};
+use rustls_pki_types::CertificateDer;
+use std::net::IpAddr;
+use std::path::Path;
+use std::time::Duration;
+use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
+
+impl Authority {
+    /// The caller has verified `earlier`, and that `request` comes from its holder.
+    pub fn renew(&self, earlier: &CertificateDer<'_>, request: &str) -> Result<String, PkiError> {
+        let request = CertificateSigningRequestParams::from_pem(request)?;
+        let peer = Peer::from_certificate(earlier).map_err(|_| PkiError::NotRenewable)?;
+        let (_, parsed) = X509Certificate::from_der(earlier).map_err(|_| PkiError::NotRenewable)?;
+        let alternatives = parsed.subject_alternative_name().ok().flatten();
+        let alternatives = alternatives.iter().flat_map(|names| &names.value.general_names);
+        let names: Vec<String> = alternatives.filter_map(name).collect();
+        let names: Vec<&str> = names.iter().map(String::as_str).collect();
+        let validity = parsed.validity();
+        let seconds = validity.not_after.timestamp() - validity.not_before.timestamp();
+        // It was valid from a day before it was made.
+        let days = (seconds.unsigned_abs() / DAY.as_secs()).saturating_sub(1);
+        let days = u32::try_from(days).unwrap_or(ISSUED_DAYS).clamp(1, ISSUED_DAYS);
+        let issued = Duration::from_millis(peer.issued_at_ms);
+        self.certify_as_of(&peer.identity, &names, &request.public_key, issued, days)
+    }
+}
+
+/// A signing request in PEM for the key in a file.
+pub fn request_for(key: &Path) -> Result<String, PkiError> {
+    let key = KeyPair::from_pem(&files::read(key)?)?;
+    Ok(CertificateParams::default().serialize_request(&key)?.pem()?)
+}
+
+fn name(name: &GeneralName<'_>) -> Option<String> {
+    if let GeneralName::DNSName(name) = name {
+        return Some((*name).to_owned());
+    }
+    let GeneralName::IPAddress(bytes) = name else { return None };
+    let four = <[u8; 4]>::try_from(*bytes).map(IpAddr::from);
+    four.or_else(|_| <[u8; 16]>::try_from(*bytes).map(IpAddr::from)).ok().map(|ip| ip.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::identity::{Identity, Role};
+    use crate::tls::{Tls, read_peer};
+
+    #[test]
+    fn a_renewed_certificate_is_stored_and_shown_and_keeps_what_the_earlier_said() {
+        let directory = tempfile::tempdir().unwrap();
+        let authority = Authority::create("cell-1", directory.path()).unwrap().issuing_for(7);
+        let issue = |id: &str| {
+            let (identity, names) = (Identity::new("cell-1", Role::Node, id), ["h.example", "::1"]);
+            authority.issue_files(&identity, &names, directory.path(), id).unwrap()
+        };
+        let (own, other) = (issue("n1"), issue("n2"));
+        let tls = Tls::load(&own).unwrap();
+        let (earlier, peer) = (tls.certificate(), read_peer(&own.certificate).unwrap());
+        let request = request_for(&own.key).unwrap();
+        let full = Authority::load(directory.path()).unwrap();
+
+        let foreign = full.renew(&Tls::load(&other).unwrap().certificate(), &request).unwrap();
+        let for_other_key = full.renew(&earlier, &request_for(&other.key).unwrap()).unwrap();
+        for wrong in [foreign.as_str(), &for_other_key, ""] {
+            tls.replace_certificate(&own, wrong).unwrap_err();
+            assert_eq!(Tls::load(&own).unwrap().certificate(), earlier);
+        }
+
+        tls.replace_certificate(&own, &full.renew(&earlier, &request).unwrap()).unwrap();
+        let renewed = tls.certificate();
+        assert!(renewed != earlier && renewed == Tls::load(&own).unwrap().certificate());
+        assert_eq!(read_peer(&own.certificate).unwrap(), peer);
+        let said = |der: &CertificateDer<'_>| {
+            let (_, parsed) = X509Certificate::from_der(der).unwrap();
+            let names = &parsed.subject_alternative_name().unwrap().unwrap().value.general_names;
+            let validity = parsed.validity();
+            let seconds = validity.not_after.timestamp() - validity.not_before.timestamp();
+            (names.iter().filter_map(name).collect::<Vec<_>>(), seconds / 86_400)
+        };
+        assert_eq!(said(&renewed), (vec!["h.example".to_owned(), "::1".to_owned()], 8));
+    }
+}
