@@ -12,6 +12,7 @@ use std::fs::File;
 use std::io::{self, Read as _};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
+use std::time::SystemTime;
 
 /// No kernel is larger unpacked.
 const UNPACKED_MAX: usize = 512 << 20;
@@ -39,16 +40,19 @@ pub fn unpacked(vmlinuz: &Path, state_directory: &Path) -> io::Result<Option<Pat
     }
     let Some(kernel) = unpack(&std::fs::read(vmlinuz)?) else { return Ok(None) };
     // Beside its source it is shared by all nodes of a machine, but that place may be read-only.
-    match write(&beside, &kernel) {
+    let modified = metadata.modified()?;
+    match write(&beside, &kernel, modified) {
         Ok(()) => Ok(Some(beside)),
-        Err(_) => write(&apart, &kernel).map(|()| Some(apart)),
+        Err(_) => write(&apart, &kernel, modified).map(|()| Some(apart)),
     }
 }
 
-fn write(path: &Path, kernel: &[u8]) -> io::Result<()> {
+/// Templates are keyed by the kernel's modification time, so it must not depend on which node unpacked it last.
+fn write(path: &Path, kernel: &[u8], modified: SystemTime) -> io::Result<()> {
     let making = path.with_extension(crate::randomness::word());
     let written = std::fs::write(&making, kernel)
-        .and_then(|()| File::open(&making)?.sync_data())
+        .and_then(|()| File::open(&making))
+        .and_then(|file| file.set_modified(modified).and_then(|()| file.sync_all()))
         .and_then(|()| std::fs::rename(&making, path));
     if written.is_err() {
         let _ = std::fs::remove_file(&making);
@@ -189,6 +193,17 @@ mod tests {
         assert_eq!(made.parent(), Some(assets.path()));
         assert!(std::fs::read(&made).unwrap() == kernel(&PVH_NOTES[1]));
         assert_eq!(unpacked(&vmlinuz, state.path()).unwrap(), Some(made));
+    }
+
+    #[test]
+    fn nodes_that_unpack_a_kernel_at_once_see_the_same_modification_time() {
+        let assets = tempfile::tempdir().unwrap();
+        let vmlinuz = assets.path().join("vmlinuz");
+        std::fs::write(&vmlinuz, image(&kernel(&PVH_NOTES[1]))).unwrap();
+        let time = SystemTime::UNIX_EPOCH + std::time::Duration::from_secs(1_000_000);
+        File::open(&vmlinuz).unwrap().set_modified(time).unwrap();
+        let made = unpacked(&vmlinuz, assets.path()).unwrap().unwrap();
+        assert_eq!(made.metadata().unwrap().modified().unwrap(), time);
     }
 
     #[test]
