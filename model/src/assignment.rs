@@ -45,7 +45,7 @@ pub struct RunOrder {
     pub spec: Arc<ContainerSpec>,
     /// A datastore that holds the image's base disk and that the host reaches.
     pub image_datastore: DatastoreId,
-    /// The name of a CPU level, or one of QEMU's CPU models.
+    /// The name of a CPU level, or one of QEMU's CPU models, and any flags.
     pub cpu_model: String,
     /// The operating system's numbers of the NUMA nodes that cpu and memory are bound to, evenly.
     pub numa: Vec<u16>,

@@ -51,7 +51,8 @@ pub struct ClusterPolicy {
     pub admission: Admission,
     /// Whether a request may displace what has a lower priority.
     pub preemption: bool,
-    /// [`crate::cpu::AUTO`], the name of a [`crate::cpu::CpuLevel`], or one of QEMU's CPU models.
+    /// [`crate::cpu::AUTO`], the name of a [`crate::cpu::CpuLevel`], or one of QEMU's CPU models. Flags such
+    /// as `,+ssbd` may follow.
     pub cpu_model: String,
 }
 

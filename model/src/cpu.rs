@@ -13,6 +13,11 @@ pub const CPU_VENDOR_LABEL: &str = "berth.cpu-vendor";
 /// The CPU model of a cluster that gives guests the best level that all its hosts have.
 pub const AUTO: &str = "auto";
 
+/// Splits a CPU model such as `auto,+ssbd` into its name and its flags, `,+ssbd`.
+pub fn split_flags(model: &str) -> (&str, &str) {
+    model.split_at(model.find(',').unwrap_or(model.len()))
+}
+
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum CpuLevel {
     /// SSE4.2 and POPCNT.
@@ -67,9 +72,14 @@ impl HostFacts {
 }
 
 impl Cluster {
+    /// Whether its model is [`AUTO`], with or without flags.
+    pub fn has_auto_cpu(&self) -> bool {
+        split_flags(&self.policy.cpu_model).0 == AUTO
+    }
+
     /// `None` if its policy names one of QEMU's CPU models.
     pub fn cpu_level(&self) -> Option<CpuLevel> {
-        match self.policy.cpu_model.as_str() {
+        match split_flags(&self.policy.cpu_model).0 {
             AUTO => Some(CpuLevel::in_labels(&self.meta.labels)),
             model => CpuLevel::named(model),
         }
@@ -77,10 +87,10 @@ impl Cluster {
 
     /// The CPU model of a VM that starts on `host`. A host below the cluster's level is in maintenance, but may
     /// still boot a VM to copy files from a stopped container.
-    pub fn cpu_model_on(&self, host: &HostFacts) -> &str {
-        match self.cpu_level() {
-            Some(level) => host.cpu_level().map_or(level, |own| own.min(level)).model(),
-            None => &self.policy.cpu_model,
-        }
+    pub fn cpu_model_on(&self, host: &HostFacts) -> String {
+        let (name, flags) = split_flags(&self.policy.cpu_model);
+        let level =
+            self.cpu_level().map(|level| host.cpu_level().map_or(level, |own| own.min(level)));
+        format!("{}{flags}", level.map_or(name, |level| level.model()))
     }
 }

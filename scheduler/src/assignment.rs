@@ -89,7 +89,7 @@ pub fn run_order(fleet: &Fleet, host: HostId, vm: &ContainerVm) -> Option<RunOrd
         name: vm.name.clone(),
         spec: fleet.spec_for_node(vm),
         image_datastore: image_datastore(fleet, host, vm, vm.datastore?),
-        cpu_model: fleet.cluster(host.cluster)?.cpu_model_on(&host.facts).to_owned(),
+        cpu_model: fleet.cluster(host.cluster)?.cpu_model_on(&host.facts),
         numa: numa_ids(host, vm.numa),
         endpoint: vm.endpoint(),
         ran: matches!(vm.state, VmState::Running { .. })

@@ -161,9 +161,9 @@ pub fn policy_of_new(fleet: &Fleet, wanted: PolicyRequest) -> Result<ClusterPoli
 /// A policy as a client wrote it. `cpu_model` applies if it names none.
 fn policy(fleet: &Fleet, wanted: PolicyRequest, cpu_model: &str) -> Result<ClusterPolicy, Problem> {
     let cpu_model = wanted.cpu_model.unwrap_or_else(|| cpu_model.to_owned());
-    let is_level = cpu_model == AUTO || CpuLevel::named(&cpu_model).is_some();
-    if is_level && fleet.feature_level() < FeatureLevel::CPU_LEVELS {
-        let detail = "cpu_model: some schedulers run an older release; name one of QEMU's models";
+    let is_new = cpu_model == AUTO || CpuLevel::named(&cpu_model).is_some();
+    if (is_new || cpu_model.contains(',')) && fleet.feature_level() < FeatureLevel::CPU_LEVELS {
+        let detail = "cpu_model: some schedulers run an older release; name one of QEMU's models, without flags";
         return Err(Problem::new(Kind::NotSupported, detail).at("cpu_model"));
     }
     let default = ClusterPolicy::default();

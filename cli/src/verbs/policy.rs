@@ -64,7 +64,7 @@ pub struct Set {
     /// Whether a request may displace what has a lower priority.
     #[arg(long, value_name = "ALLOWED")]
     preemption: Option<bool>,
-    /// The guests' CPU: auto (the best level that all hosts have), x86-64-v2, x86-64-v3, x86-64-v4, or one of QEMU's CPU models.
+    /// The guests' CPU: auto (the best level that all hosts have), x86-64-v2, x86-64-v3, x86-64-v4, or one of QEMU's CPU models. Flags may follow, as in auto,+ssbd.
     #[arg(long, value_name = "MODEL")]
     cpu_model: Option<String>,
     /// Which hosts serve published ports.

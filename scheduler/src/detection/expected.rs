@@ -20,7 +20,7 @@ pub fn kinds(fleet: &Fleet, watched: &[Watched]) -> Vec<MachineKind> {
             let kind = MachineKind {
                 vcpus: vm.spec.demand.vcpus(),
                 memory: vm.spec.demand.memory_class(),
-                cpu_model: cluster.cpu_model_on(&host.facts).to_owned(),
+                cpu_model: cluster.cpu_model_on(&host.facts),
                 network: vm.spec.network.kind(),
             };
             match counted.iter_mut().find(|(known, _)| *known == kind) {

@@ -98,12 +98,21 @@ pub(super) fn check_policy(policy: &ClusterPolicy) -> Result<(), Rejection> {
     check_admission(&policy.admission)?;
     let model = &policy.cpu_model;
     // It becomes part of a hypervisor's command line, where a comma starts the next setting.
-    let fits = model.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '_' | '-' | '.'));
-    if model.is_empty() || model.len() > 64 || !fits {
+    let is_name = |name: &str| {
+        let fits = name.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '_' | '-' | '.'));
+        fits && (1..=64).contains(&name.len())
+    };
+    let mut parts = model.split(',');
+    let fits = parts.next().is_some_and(is_name)
+        && parts.all(|flag| flag.strip_prefix(['+', '-']).is_some_and(is_name));
+    if !fits || model.len() > 512 {
         return Err(Rejection::Invalid {
             what: "cpu model".to_owned(),
             value: model.chars().take(80).collect(),
-            rule: "1 to 64 letters, digits, `_`, `-` and `.`".to_owned(),
+            rule:
+                "1 to 64 letters, digits, `_`, `-` and `.`; flags such as `,+ssbd` or `,-avx` may \
+                   follow, up to 512 characters in all"
+                    .to_owned(),
         });
     }
     Ok(())

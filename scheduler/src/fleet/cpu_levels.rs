@@ -6,7 +6,7 @@
 
 use super::admit::invalid;
 use super::{At, Fleet};
-use berth_model::cpu::{AUTO, CPU_LEVEL_LABEL, CpuLevel};
+use berth_model::cpu::{CPU_LEVEL_LABEL, CpuLevel, split_flags};
 use berth_model::event::{Subject, What};
 use berth_model::{Cluster, ClusterId, FeatureLevel, Host, HostFacts, HostId, Rejection};
 
@@ -55,7 +55,7 @@ impl Fleet {
 
     /// Raises the level of a cluster with the model `auto` if all its hosts have a higher one.
     pub(super) fn raise_cpu_level(&mut self, at: At, id: ClusterId) {
-        let cluster = self.cluster_with_level(id).filter(|one| one.policy.cpu_model == AUTO);
+        let cluster = self.cluster_with_level(id).filter(|one| one.has_auto_cpu());
         let Some(level) = cluster.and_then(Cluster::cpu_level) else { return };
         if self.host_cpu_levels(id).all(|own| own > level) {
             self.follow_weakest_host(at, id);
@@ -67,7 +67,7 @@ impl Fleet {
         if self.feature_level < FeatureLevel::CPU_LEVELS {
             return Ok(());
         }
-        let is_auto = cluster.policy.cpu_model == AUTO;
+        let is_auto = cluster.has_auto_cpu();
         put_level(cluster, self.host_cpu_levels(cluster.id).min().filter(|_| is_auto));
         let mut in_service = self.hosts_of(cluster.id).filter(|host| !host.maintenance);
         let Some(host) = in_service.find(|host| mismatch(cluster, &host.facts).is_some()) else {
@@ -94,7 +94,7 @@ impl Fleet {
 
     fn may_lower(&self, cluster: &Cluster, weak: HostId) -> bool {
         let is_busy = |host: &Host| host.id != weak && self.placed_on(host.id).next().is_some();
-        cluster.policy.cpu_model == AUTO && !self.hosts_of(cluster.id).any(is_busy)
+        cluster.has_auto_cpu() && !self.hosts_of(cluster.id).any(is_busy)
     }
 
     fn host_cpu_levels(&self, cluster: ClusterId) -> impl Iterator<Item = CpuLevel> {
@@ -108,10 +108,11 @@ impl Fleet {
 
 fn mismatch(cluster: &Cluster, host: &HostFacts) -> Option<String> {
     let (level, own, name) = (cluster.cpu_level()?, host.cpu_level()?, &cluster.name);
+    let flags = split_flags(&cluster.policy.cpu_model).1;
     (own < level).then(|| {
         format!(
             "its CPU is {own} and cluster {name} gives its guests {level}; move the host to another \
-             cluster, or run `berth policy set {name} --cpu-model {own}`"
+             cluster, or run `berth policy set {name} --cpu-model {own}{flags}`"
         )
     })
 }
@@ -133,7 +134,7 @@ mod tests {
     use berth_model::CommandBody;
     use berth_model::change::Answer;
     use berth_model::cluster::ClusterPolicy;
-    use berth_model::cpu::CPU_VENDOR_LABEL;
+    use berth_model::cpu::{AUTO, CPU_VENDOR_LABEL};
     use berth_model::host::Accelerator;
 
     fn facts_with(n: u8, level: CpuLevel) -> HostFacts {
@@ -184,6 +185,23 @@ mod tests {
             let mut cell = cell(levels);
             cell.run(1, 1);
             assert_eq!(model_on(&cell, 1), model, "{levels:?}");
+        }
+    }
+
+    #[test]
+    fn flags_follow_any_model_and_can_set_nothing_else() {
+        let mut cell = cell(&[V3]);
+        cell.run(1, 1);
+        for (model, given) in [
+            ("auto,+ssbd,+md-clear", "x86-64-v3,+ssbd,+md-clear"),
+            ("x86-64-v2,+aes", "Nehalem,+aes"),
+            ("EPYC,-sse4a", "EPYC,-sse4a"),
+        ] {
+            set_model(&mut cell, model).unwrap();
+            assert_eq!(model_on(&cell, 1), given);
+        }
+        for model in ["auto,", "auto,+", ",+aes", "auto,aes", "auto,+aes=off", "x86-64-v4,+aes"] {
+            set_model(&mut cell, model).unwrap_err();
         }
     }
 

@@ -162,7 +162,8 @@ impl Qemu {
         beginning: Beginning,
     ) -> Result<QemuVm, LaunchError> {
         let own = self.cpu.level;
-        if let Some(needed) = CpuLevel::named(&plan.cpu_model).filter(|needed| *needed > own) {
+        let needed = CpuLevel::named(berth_model::cpu::split_flags(&plan.cpu_model).0);
+        if let Some(needed) = needed.filter(|needed| *needed > own) {
             let last_words = format!("the guest's CPU is {needed}, and this host has only {own}");
             return Err(LaunchError::NotStarted { last_words });
         }
