@@ -28,7 +28,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 const LINE_MAX: u64 = 1 << 20;
 /// An error repeats so many characters of what QEMU said.
 const QUOTED_MAX: usize = 500;
-/// A command waits this long for its answer.
+/// A command waits at least this long for its answer.
 const ANSWER_LIMIT: Duration = Duration::from_secs(5);
 /// As long as it takes to write the tables of a large disk on a slow datastore.
 const SNAPSHOT_LIMIT: Duration = Duration::from_secs(60);
@@ -87,6 +87,7 @@ pub struct Monitor {
     migration: watch::Receiver<String>,
     halted_at: watch::Receiver<Timestamp>,
     failed_disks: watch::Receiver<BTreeSet<String>>,
+    answer_timeout: Duration,
 }
 
 /// Who ended the machine, as QEMU says before its process ends.
@@ -96,7 +97,8 @@ pub struct Shutdown {
 }
 
 impl Monitor {
-    /// Connects and agrees on the protocol within `limit`.
+    /// Connects and agrees on the protocol within `limit`. On a host so slow that it needs a long `limit`, commands
+    /// get half as long.
     pub async fn connect(run_directory: &Path, limit: Duration) -> Result<Monitor, MonitorError> {
         let greeted = tokio::time::timeout(limit, async {
             let stream = super::sockets::connect(run_directory, super::sockets::MONITOR)
@@ -125,7 +127,8 @@ impl Monitor {
         let (halted_at, failed_disks) =
             (heard.halted_at.subscribe(), heard.failed_disks.subscribe());
         tokio::spawn(serve(lines, write, orders, heard));
-        Ok(Monitor { commands, shutdown, migration, halted_at, failed_disks })
+        let answer_timeout = ANSWER_LIMIT.max(limit / 2);
+        Ok(Monitor { commands, shutdown, migration, halted_at, failed_disks, answer_timeout })
     }
 
     /// Executes one command.
@@ -145,7 +148,7 @@ impl Monitor {
     }
 
     async fn order(&self, command: Command) -> Answer {
-        let limit = command.limit();
+        let limit = command.limit().max(self.answer_timeout);
         let Command { name, arguments, file } = command;
         let mut document = json!({ "execute": name });
         if !arguments.is_null() {
@@ -456,6 +459,15 @@ mod tests {
         play(directory.path(), &["{\"return\": {}}\n"]);
         let monitor = connected(directory.path()).await;
         assert!(matches!(monitor.status().await, Err(MonitorError::Silent(_))));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_longer_connect_timeout_lengthens_that_of_commands() {
+        let directory = tempfile::tempdir().unwrap();
+        play(directory.path(), &["{\"return\": {}}\n"]);
+        let monitor = Monitor::connect(directory.path(), Duration::from_secs(100)).await.unwrap();
+        let status = monitor.status().await;
+        assert!(matches!(status, Err(MonitorError::Silent(after)) if after.as_secs() == 50));
     }
 
     #[tokio::test]
