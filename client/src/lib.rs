@@ -46,6 +46,8 @@ use std::time::Duration;
 
 /// A connection attempt that takes longer than this is given up for the next scheduler.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Schedulers close a connection that is idle for 5 s, and a request that crosses the close is lost.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Longest that one answer may take; writes with `wait` take as long as a start does.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(330);
 /// Longest that the answer to a read may take to begin. A backup waits for its turn and a leader first.
@@ -102,6 +104,7 @@ impl Client {
         let mut builder = reqwest::Client::builder()
             .connect_timeout(CONNECT_TIMEOUT)
             .timeout(ANSWER_TIMEOUT)
+            .pool_idle_timeout(IDLE_TIMEOUT)
             .no_proxy()
             .user_agent(concat!("berth-client/", env!("CARGO_PKG_VERSION")));
         builder = builder.use_preconfigured_tls(security.config().map_err(ClientError::Tls)?);

@@ -145,3 +145,22 @@ async fn events_are_followed_past_schedulers_that_hang_or_have_none() {
         assert_eq!(revision.revision.0, "r7");
     }
 }
+
+#[tokio::test]
+async fn an_idle_connection_is_closed_by_the_client() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let client = client(&[&format!("http://{}", listener.local_addr().unwrap())]);
+    let serve = async {
+        let (mut stream, _) = listener.accept().await.unwrap();
+        let mut request = Vec::new();
+        while !is_whole(&request) {
+            assert_ne!(stream.read_buf(&mut request).await.unwrap(), 0);
+        }
+        stream.write_all(b"HTTP/1.1 204 No Content\r\n\r\n").await.unwrap();
+        // By default reqwest would keep it for 90 s.
+        tokio::time::timeout(Duration::from_secs(60), stream.read_buf(&mut request)).await
+    };
+    let (deleted, read) = tokio::join!(client.delete_cluster("edge", &WriteOptions::NONE), serve);
+    deleted.unwrap();
+    assert_eq!(read.unwrap().unwrap(), 0);
+}
