@@ -226,7 +226,9 @@ impl Kernel {
 impl Driver for Kernel {
     fn follow(&self, fabric: &Arc<Fabric>) {
         let names = fabric.state().cables.keys().map(|word| tap_name(word));
-        let taps = names.filter_map(|tap| {
+        let names: Vec<String> = names.collect();
+        let names = tap::existing(names.iter().cloned()).unwrap_or(names);
+        let taps = names.into_iter().filter_map(|tap| {
             let index = self.packets.index(&tap)?;
             Some((tap, index))
         });

@@ -5,7 +5,7 @@
 
 use crate::readiness::register;
 use rustix::ioctl::{Opcode, Updater, ioctl, opcode};
-use rustix::net::{AddressFamily, SocketFlags, SocketType, netdevice, socket_with};
+use std::collections::HashSet;
 use std::fs::File;
 use std::io;
 use std::os::fd::OwnedFd;
@@ -47,13 +47,24 @@ pub fn open(name: &str, heads: bool) -> io::Result<OwnedFd> {
     Ok(file.into())
 }
 
+/// Those of these interfaces that exist. Needs no rights.
+///
+/// Ask this before an ioctl: for each unknown name in one, the kernel runs modprobe twice and waits for it.
+pub fn existing(names: impl IntoIterator<Item = String>) -> io::Result<Vec<String>> {
+    let mut names = names.into_iter().peekable();
+    if names.peek().is_none() {
+        return Ok(Vec::new());
+    }
+    let table = std::fs::read("/proc/thread-self/net/dev")?;
+    let table = String::from_utf8_lossy(&table);
+    let all: HashSet<&str> =
+        table.lines().filter_map(|line| Some(line.split_once(':')?.0.trim_start())).collect();
+    Ok(names.filter(|name| all.contains(name.as_str())).collect())
+}
+
 /// Whether one of these interfaces is there. Takes no rights.
 pub fn is_any_there(names: impl IntoIterator<Item = String>) -> bool {
-    let socket = socket_with(AddressFamily::INET, SocketType::DGRAM, SocketFlags::CLOEXEC, None);
-    let is_there = |name: String| {
-        socket.as_ref().is_ok_and(|socket| netdevice::name_to_index(socket, &name).is_ok())
-    };
-    names.into_iter().any(is_there)
+    existing(names).is_ok_and(|found| !found.is_empty())
 }
 
 /// One that this process reads itself.
@@ -74,5 +85,16 @@ impl Trunk {
     pub fn write(&self, frame: &[u8]) -> io::Result<()> {
         rustix::io::write(self.0.get_ref(), frame)?;
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_interfaces_that_exist_are_listed() {
+        let names = ["l", "lo", "face", "no-such-tap"].map(str::to_owned);
+        assert_eq!(existing(names).unwrap(), ["lo"]);
     }
 }
