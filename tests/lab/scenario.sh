@@ -4,6 +4,7 @@
 set -eEuo pipefail
 STATE=/var/lib/lab
 LEASE=30
+export DEBIAN_FRONTEND=noninteractive
 
 finish() {
     journalctl --no-pager -o short-monotonic > /lab/journal
@@ -32,6 +33,10 @@ metric() { curl -s 127.0.0.1:7161/metrics | grep -E "$1"; }
 writes() { timeout 100 docker exec app sh -c 'for f in /f /data/f; do dd if=/dev/urandom of=$f bs=4k count=3 conv=fsync || exit; done' 2> /dev/null; }
 is_frozen() { [ "$(cat "$1/cgroup.freeze")" = 1 ]; }
 is_past() { [ $SECONDS -ge "$1" ]; }
+run_app() { # OPTION...
+    docker run -d --pull=never --name app -v data:/data "$@" busybox \
+        sh -c 'trap "echo stopped >> /data/stops; exit" TERM; sleep 100000 & wait'
+}
 
 assert_jailed() { # PID
     local uid
@@ -72,8 +77,7 @@ install() {
 
     step 'a container is a clone, under KVM, jailed, and writes its disk and a volume on NFS'
     await 900 metric '^berth_node_spare_machines(\{.*\})? 1'
-    docker run -d --pull=never --name app -v data:/data busybox \
-        sh -c 'trap "echo stopped >> /data/stops; exit" TERM; while :; do sleep 1; done'
+    run_app
     journalctl -u berth-node | grep -c 'machine is a clone'
     local pid
     pid=$(qemu)
@@ -81,6 +85,15 @@ install() {
     ls -l "/proc/$pid/fd" | grep -c kvm-vcpu
     writes
     berth get hosts | grep strong
+
+    # The host has one slow CPU, so the rest uses a small VM and no templates.
+    step 'a container of 64 MiB boots'
+    docker rm -f app
+    sed -i 's/^\[clones\]$/&\nenabled = false/' /etc/berth/node.toml
+    systemctl restart berth-node
+    await 300 metric '^berth_node_keeper_connected.* 1'
+    run_app -m 64m
+    writes
 }
 
 restart_services() {
@@ -140,7 +153,7 @@ migrate() {
         --datastore shared=/mnt/shared --set clones.enabled=false --set accelerator=kvm \
         --set deadlines.boot_seconds=600 --no-start
     for role in node switch keeper; do
-        systemd-run -q -u h2-$role -p KillMode=process berth $role --config /h2/etc/berth/$role.toml
+        systemd-run -q -u h2-$role --slice berth.slice -p KillMode=process berth $role --config /h2/etc/berth/$role.toml
     done
     await 300 sh -c 'berth get hosts | grep "^h2 .* connected"'
     local before
