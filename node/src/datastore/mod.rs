@@ -78,9 +78,9 @@ pub enum DatastoreError {
         "datastore `{name}`: {} is not mounted; mount it, or delete {} to make a new, empty \
          datastore there",
         path.display(),
-        link.display()
+        record.display()
     )]
-    NotMounted { name: String, path: PathBuf, link: PathBuf },
+    NotMounted { name: String, path: PathBuf, record: PathBuf },
     #[error("datastore `{name}`: {} is not a directory", path.display())]
     NotADirectory { name: String, path: PathBuf },
     #[error(
