@@ -183,9 +183,9 @@ async fn add_replica(client: &Client, replica: &ReplicaRequest) -> Result<()> {
 /// A client of the scheduler at `address`, if that has the authority that the token names.
 async fn trusting(address: &str, token: &JoinToken) -> Result<Client> {
     let servers = [format!("https://{address}")];
-    let anybody = Trust::anybody().context("TLS could not be set up")?;
-    let stranger = Client::with(&servers, Security::Authority(&anybody))?;
-    let pem = stranger.authority().await.context("cannot fetch the cell's authority")?;
+    let any_authority = Trust::anybody().context("TLS could not be set up")?;
+    let unverified = Client::with(&servers, Security::Authority(&any_authority))?;
+    let pem = unverified.authority().await.context("cannot fetch the cell's authority")?;
     let trust = Trust::pinned(pem.as_bytes(), Pin(token.authority))
         .with_context(|| format!("{address} was not trusted, and was told nothing"))?;
     Ok(Client::with(&servers, Security::Authority(&trust))?)
