@@ -12,9 +12,9 @@
 #[path = "../tests/cell/mod.rs"]
 mod cell;
 
-use berth_api::placement::Limits;
+use berth_api::v1::Limits;
+use berth_model::auth::token::Joiner;
 use berth_model::command::{CommandBody, NewToken, Principal};
-use berth_model::token::Joiner;
 use berth_model::view::bounds;
 use berth_model::volume::{DEFAULT_STORE, StorePlace};
 use berth_model::{
@@ -169,7 +169,7 @@ async fn add_datastores(cell: &Cell, size: Size) {
 
 /// The token that the example of `POST /v1/join` shows: everybody knows its secret.
 async fn let_join(cell: &Cell) {
-    let example = include_str!("../src/placement/join_example.json");
+    let example = include_str!("../src/v1/join_example.json");
     let example: Value = serde_json::from_str(example).unwrap();
     let credential: Credential = example["token"].as_str().unwrap().parse().unwrap();
     let new = NewToken {

@@ -15,8 +15,8 @@ use berth_model::command::{CommandBody, Condition, NewImage, Principal};
 use berth_model::event::Subject;
 use berth_model::stream::{BringOrder, StreamRequest};
 use berth_model::{DatastoreId, EndpointId, Host, HostState, Image, Rejection, RequestId};
-use berth_scheduler::placement::{Ask, scan};
 use berth_scheduler::{Consistency, Fleet, Request, Scheduler, SubmitError};
+use berth_scheduler_core::placement::{Ask, scan};
 use std::time::Duration;
 
 const SUBMIT_DEADLINE: Duration = Duration::from_secs(10);

@@ -10,10 +10,12 @@
 mod access;
 mod bringing;
 mod clock;
+pub mod controllers;
 pub mod docker;
 pub mod listener;
 mod outcome;
-pub mod placement;
 mod streams;
+pub mod translate;
+pub mod v1;
 
 pub use listener::{Listener, ServeError, Serving};

@@ -1,10 +1,10 @@
 //! Who may ask the APIs for what: tokens, certificates, nobody. On a scheduler in this process.
 
-use berth_api::{Listener, Serving, placement};
+use berth_api::{Listener, Serving, v1};
 use berth_client::view::{CertifiedRole, GrantView, JoinRequest, RevocationRequest, TokenRequest};
 use berth_client::{Client, ClientError, ListQuery, Security, WriteOptions};
-use berth_model::host::DatastoreFacts;
-use berth_model::token::JoinToken;
+use berth_model::auth::token::JoinToken;
+use berth_model::cluster::host::DatastoreFacts;
 use berth_model::volume::{DEFAULT_STORE, StorePlace};
 use berth_model::{Access, Credential, DatastoreId};
 use berth_wire::pki;
@@ -110,7 +110,7 @@ fn docker_streams_end_with_the_token_that_opened_them() {
 #[test]
 fn nobody_gets_anything_but_what_is_for_all() {
     with_cell(0, |cell| async move {
-        let document = placement::document().unwrap();
+        let document = v1::document().unwrap();
         let mut open = Vec::new();
         for (path, methods) in document["paths"].as_object().unwrap() {
             let path = path.replace(['{', '}'], "");
@@ -230,9 +230,9 @@ async fn serve(cell: &Cell) -> Serving {
     let metrics = berth_metrics::api::ApiMetrics::register(&registry).unwrap();
     let listener = Listener { address: "127.0.0.1:0".parse().unwrap(), tls: true };
     let authority = cell.authority_file().parent().map(Into::into);
-    let options = placement::Options { authority, ..placement::Options::new(listener) };
+    let options = v1::Options { authority, ..v1::Options::new(listener) };
     let identity = cell.identity(Role::Scheduler, "1");
-    placement::serve(options, cell.scheduler.clone(), identity, metrics, registry).await.unwrap()
+    v1::serve(options, cell.scheduler.clone(), identity, metrics, registry).await.unwrap()
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! A replica that has lost the others, over HTTP.
 
-use berth_api::placement::{self, Limits};
+use berth_api::v1::{self, Limits};
 use berth_api::{Listener, Serving, docker};
 use berth_metrics::Registry;
 use berth_metrics::api::ApiMetrics;
@@ -49,13 +49,13 @@ impl Pair {
         fleets.wait_for(|fleet| fleet.cell().is_some()).await.unwrap();
         let listener = Listener { address: "127.0.0.1:0".parse().unwrap(), tls: false };
         let limits = Limits { heartbeat: Duration::from_millis(100), ..Limits::default() };
-        let options = placement::Options { limits, ..placement::Options::new(listener) };
+        let options = v1::Options { limits, ..v1::Options::new(listener) };
         let metrics = ApiMetrics::register(&registry).unwrap();
         let endpoint = "default".to_owned();
         let docker = docker::Options { listener, endpoint, registries: Vec::new() };
         let docker = docker::serve(docker, first.clone(), tls.clone(), metrics.clone());
         let docker = docker.await.unwrap();
-        let api = placement::serve(options, first.clone(), tls, metrics, registry).await.unwrap();
+        let api = v1::serve(options, first.clone(), tls, metrics, registry).await.unwrap();
         Pair { first, second, api, docker, _directory: directory }
     }
 

@@ -1,6 +1,6 @@
 //! A scheduler whose disk is nearly full, over HTTP: what is new waits, the rest goes on.
 
-use berth_api::placement::Limits;
+use berth_api::v1::Limits;
 use berth_scheduler::SpaceOptions;
 use serde_json::{Value, json};
 use std::io;

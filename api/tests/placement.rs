@@ -310,7 +310,7 @@ fn the_client_crate_speaks_all_of_it_and_skips_a_dead_scheduler() {
 
 #[test]
 fn beyond_loopback_a_client_needs_a_certificate_of_the_cell() {
-    use berth_api::{Listener, ServeError, placement};
+    use berth_api::{Listener, ServeError, v1};
     use berth_client::{Client, ListQuery};
     use berth_wire::tls::Role;
     with_cell(1, |cell| async move {
@@ -318,10 +318,10 @@ fn beyond_loopback_a_client_needs_a_certificate_of_the_cell() {
         let metrics = berth_metrics::api::ApiMetrics::register(&registry).unwrap();
         let serve = |address: &str, tls| {
             let listener = Listener { address: address.parse().unwrap(), tls };
-            let options = placement::Options::new(listener);
+            let options = v1::Options::new(listener);
             let identity = cell.identity(Role::Scheduler, "1");
             let (metrics, registry) = (metrics.clone(), registry.clone());
-            placement::serve(options, cell.scheduler.clone(), identity, metrics, registry)
+            v1::serve(options, cell.scheduler.clone(), identity, metrics, registry)
         };
         let plain = serve("0.0.0.0:0", false).await;
         assert!(matches!(plain, Err(ServeError::PlainBeyondLoopback(_))), "{plain:?}");

@@ -1,19 +1,14 @@
 //! The `berth` binary: reads configuration, starts what the other crates export, talks to `/v1`.
 //! Nothing is decided here.
 
-mod ca;
-mod clock;
-mod config;
 mod daemon;
 mod doctor;
-mod logging;
 mod setup;
-mod up;
 mod verbs;
 
 use anyhow::Result;
+use berth_cli_base::logging::LogFormat;
 use clap::{CommandFactory as _, Parser, Subcommand};
-use logging::LogFormat;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
@@ -42,8 +37,8 @@ enum Verb {
         verb: setup::context::Verb,
     },
     Assets(setup::assets::Arguments),
-    Up(up::arguments::UpArguments),
-    Down(up::arguments::DownArguments),
+    Up(berth_local_cell::arguments::UpArguments),
+    Down(berth_local_cell::arguments::DownArguments),
     /// Run a replica of a cell's schedulers.
     Scheduler(daemon::Arguments),
     /// Run the agent of a host.
@@ -53,56 +48,56 @@ enum Verb {
     /// Run the switch of a host: networks of its container VMs.
     Switch(daemon::Arguments),
     Get(Box<verbs::get::Arguments>),
-    Explain(Box<verbs::explain::Arguments>),
-    Create(Box<verbs::create::Arguments>),
-    Start(verbs::change::StartArguments),
-    Stop(verbs::change::StopArguments),
-    Delete(verbs::change::DeleteArguments),
+    Explain(Box<verbs::placement::explain::Arguments>),
+    Create(Box<verbs::container::create::Arguments>),
+    Start(verbs::container::change::StartArguments),
+    Stop(verbs::container::change::StopArguments),
+    Delete(verbs::container::change::DeleteArguments),
     Migrate(verbs::mobility::Arguments),
     Balance(verbs::mobility::balance::Arguments),
-    Place(Box<verbs::place::Arguments>),
-    Release(verbs::place::ReleaseArguments),
-    Extend(verbs::place::ExtendArguments),
+    Place(Box<verbs::placement::place::Arguments>),
+    Release(verbs::placement::place::ReleaseArguments),
+    Extend(verbs::placement::place::ExtendArguments),
     Rule {
         #[command(subcommand)]
-        verb: verbs::rule::Verb,
+        verb: verbs::placement::rule::Verb,
     },
     Policy {
         #[command(subcommand)]
-        verb: verbs::policy::Verb,
+        verb: verbs::cluster::policy::Verb,
     },
     Ha {
         #[command(subcommand)]
-        verb: verbs::ha::Verb,
+        verb: verbs::cluster::ha::Verb,
     },
     Incident {
         #[command(subcommand)]
-        verb: verbs::incident::Verb,
+        verb: verbs::cluster::incident::Verb,
     },
-    Capacity(Box<verbs::ask::CapacityArguments>),
+    Capacity(Box<verbs::placement::ask::CapacityArguments>),
     WhatIf {
         #[command(subcommand)]
-        question: verbs::ask::WhatIf,
+        question: verbs::placement::ask::WhatIf,
     },
     Events(verbs::events::Arguments),
-    Backup(verbs::backup::BackupArguments),
-    Restore(verbs::restore::RestoreArguments),
-    Recover(verbs::restore::RecoverArguments),
-    Maintenance(verbs::operate::MaintenanceArguments),
+    Backup(verbs::cell::backup::BackupArguments),
+    Restore(verbs::cell::restore::RestoreArguments),
+    Recover(verbs::cell::restore::RecoverArguments),
+    Maintenance(verbs::cluster::operate::MaintenanceArguments),
     /// Change hosts; `berth get hosts` shows them.
     Host {
         #[command(subcommand)]
-        verb: verbs::operate::HostVerb,
+        verb: verbs::cluster::operate::HostVerb,
     },
     /// Change clusters; `berth get clusters` shows them.
     Cluster {
         #[command(subcommand)]
-        verb: verbs::operate::ClusterVerb,
+        verb: verbs::cluster::operate::ClusterVerb,
     },
     /// Change datastores; `berth get datastores` shows them.
     Datastore {
         #[command(subcommand)]
-        verb: verbs::operate::DatastoreVerb,
+        verb: verbs::cluster::operate::DatastoreVerb,
     },
     Volume {
         #[command(subcommand)]
@@ -119,12 +114,12 @@ enum Verb {
     /// Change endpoints and their quotas; `berth get endpoints` shows them.
     Endpoint {
         #[command(subcommand)]
-        verb: verbs::operate::EndpointVerb,
+        verb: verbs::cluster::operate::EndpointVerb,
     },
     /// Look at the schedulers that hold the cell's state, add, remove and replace them.
     Replica {
         #[command(subcommand)]
-        verb: verbs::replica::Verb,
+        verb: verbs::cell::replica::Verb,
     },
     /// Check or show configuration files.
     Config {
@@ -133,11 +128,11 @@ enum Verb {
     },
     Ca {
         #[command(subcommand)]
-        verb: ca::Verb,
+        verb: verbs::auth::ca::Verb,
     },
     Token {
         #[command(subcommand)]
-        verb: verbs::token::Verb,
+        verb: verbs::auth::token::Verb,
     },
     #[cfg(feature = "bench")]
     Bench {
@@ -181,7 +176,7 @@ enum ConfigVerb {
     /// Read a file as a process would, environment included, and say what is wrong with it.
     Check {
         #[arg(long, value_enum)]
-        role: config::Role,
+        role: berth_cli_base::config::Role,
         file: PathBuf,
         /// `section.key=value`, as the process would be given it.
         #[arg(long, value_name = "KEY=VALUE")]
@@ -190,7 +185,7 @@ enum ConfigVerb {
     /// Print a minimal file, with every other key explained in a comment.
     Example {
         #[arg(long, value_enum)]
-        role: config::Role,
+        role: berth_cli_base::config::Role,
     },
 }
 
@@ -202,7 +197,7 @@ fn main() -> ExitCode {
     match run(arguments) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            up::progress::line(&format!("berth: {error:#}"));
+            berth_cli_base::progress::line(&format!("berth: {error:#}"));
             ExitCode::FAILURE
         }
     }
@@ -219,7 +214,7 @@ impl Verb {
 fn run(arguments: Arguments) -> Result<()> {
     let log_format = arguments.log_format;
     // Processes tell what they do; commands speak for themselves and log only trouble.
-    let start_logging = |filter| logging::start(log_format, filter);
+    let start_logging = |filter| berth_cli_base::logging::start(log_format, filter);
     if arguments.verb.keeps_secrets() {
         rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
     }
@@ -233,48 +228,80 @@ fn run(arguments: Arguments) -> Result<()> {
             if arguments.own_session {
                 daemon::make_session()?;
             }
-            actix_rt::System::new().block_on(up::up(arguments, log_format))
+            actix_rt::System::new().block_on(berth_local_cell::up(
+                arguments,
+                log_format,
+                setup::assets::for_up,
+            ))
         }
         Verb::Down(arguments) => {
             start_logging("warn")?;
-            actix_rt::System::new().block_on(up::down::down(arguments))
+            actix_rt::System::new().block_on(berth_local_cell::down::down(arguments))
         }
         Verb::Get(arguments) => verb(start_logging("warn"), verbs::get::run(*arguments)),
-        Verb::Explain(arguments) => verb(start_logging("warn"), verbs::explain::run(*arguments)),
-        Verb::Create(arguments) => verb(start_logging("warn"), verbs::create::run(*arguments)),
-        Verb::Start(arguments) => verb(start_logging("warn"), verbs::change::start(arguments)),
-        Verb::Stop(arguments) => verb(start_logging("warn"), verbs::change::stop(arguments)),
-        Verb::Delete(arguments) => verb(start_logging("warn"), verbs::change::delete(arguments)),
+        Verb::Explain(arguments) => {
+            verb(start_logging("warn"), verbs::placement::explain::run(*arguments))
+        }
+        Verb::Create(arguments) => {
+            verb(start_logging("warn"), verbs::container::create::run(*arguments))
+        }
+        Verb::Start(arguments) => {
+            verb(start_logging("warn"), verbs::container::change::start(arguments))
+        }
+        Verb::Stop(arguments) => {
+            verb(start_logging("warn"), verbs::container::change::stop(arguments))
+        }
+        Verb::Delete(arguments) => {
+            verb(start_logging("warn"), verbs::container::change::delete(arguments))
+        }
         Verb::Migrate(asked) => verb(start_logging("warn"), verbs::mobility::migrate(asked)),
         Verb::Balance(asked) => verb(start_logging("warn"), verbs::mobility::balance::run(asked)),
-        Verb::Place(arguments) => verb(start_logging("warn"), verbs::place::run(*arguments)),
-        Verb::Release(arguments) => verb(start_logging("warn"), verbs::place::release(arguments)),
-        Verb::Extend(arguments) => verb(start_logging("warn"), verbs::place::extend(arguments)),
-        Verb::Rule { verb: rule } => verb(start_logging("warn"), verbs::rule::run(rule)),
-        Verb::Policy { verb: policy } => verb(start_logging("warn"), verbs::policy::run(policy)),
-        Verb::Ha { verb: ha } => verb(start_logging("warn"), verbs::ha::run(ha)),
-        Verb::Incident { verb: asked } => verb(start_logging("warn"), verbs::incident::run(asked)),
-        Verb::Capacity(arguments) => verb(start_logging("warn"), verbs::ask::capacity(*arguments)),
-        Verb::WhatIf { question } => verb(start_logging("warn"), verbs::ask::what_if(question)),
+        Verb::Place(arguments) => {
+            verb(start_logging("warn"), verbs::placement::place::run(*arguments))
+        }
+        Verb::Release(arguments) => {
+            verb(start_logging("warn"), verbs::placement::place::release(arguments))
+        }
+        Verb::Extend(arguments) => {
+            verb(start_logging("warn"), verbs::placement::place::extend(arguments))
+        }
+        Verb::Rule { verb: rule } => verb(start_logging("warn"), verbs::placement::rule::run(rule)),
+        Verb::Policy { verb: policy } => {
+            verb(start_logging("warn"), verbs::cluster::policy::run(policy))
+        }
+        Verb::Ha { verb: ha } => verb(start_logging("warn"), verbs::cluster::ha::run(ha)),
+        Verb::Incident { verb: asked } => {
+            verb(start_logging("warn"), verbs::cluster::incident::run(asked))
+        }
+        Verb::Capacity(arguments) => {
+            verb(start_logging("warn"), verbs::placement::ask::capacity(*arguments))
+        }
+        Verb::WhatIf { question } => {
+            verb(start_logging("warn"), verbs::placement::ask::what_if(question))
+        }
         Verb::Events(arguments) => verb(start_logging("warn"), verbs::events::run(arguments)),
-        Verb::Backup(arguments) => verb(start_logging("warn"), verbs::backup::backup(arguments)),
+        Verb::Backup(arguments) => {
+            verb(start_logging("warn"), verbs::cell::backup::backup(arguments))
+        }
         Verb::Restore(arguments) => {
             start_logging("warn")?;
-            verbs::restore::restore(arguments)
+            verbs::cell::restore::restore(arguments)
         }
         Verb::Recover(arguments) => {
             start_logging("warn")?;
-            verbs::restore::recover(arguments)
+            verbs::cell::restore::recover(arguments)
         }
         Verb::Maintenance(arguments) => {
-            verb(start_logging("warn"), verbs::operate::maintenance(arguments))
+            verb(start_logging("warn"), verbs::cluster::operate::maintenance(arguments))
         }
-        Verb::Host { verb: host } => verb(start_logging("warn"), verbs::operate::host(host)),
+        Verb::Host { verb: host } => {
+            verb(start_logging("warn"), verbs::cluster::operate::host(host))
+        }
         Verb::Cluster { verb: cluster } => {
-            verb(start_logging("warn"), verbs::operate::cluster(cluster))
+            verb(start_logging("warn"), verbs::cluster::operate::cluster(cluster))
         }
         Verb::Datastore { verb: datastore } => {
-            verb(start_logging("warn"), verbs::operate::datastore(datastore))
+            verb(start_logging("warn"), verbs::cluster::operate::datastore(datastore))
         }
         Verb::Volume { verb: volume } => verb(start_logging("warn"), verbs::volume::run(volume)),
         Verb::VolumeStore { verb: store } => {
@@ -284,18 +311,18 @@ fn run(arguments: Arguments) -> Result<()> {
             verb(start_logging("warn"), verbs::network::run(network))
         }
         Verb::Endpoint { verb: endpoint } => {
-            verb(start_logging("warn"), verbs::operate::endpoint(endpoint))
+            verb(start_logging("warn"), verbs::cluster::operate::endpoint(endpoint))
         }
         Verb::Replica { verb: replica } => {
-            verb(start_logging("warn"), verbs::replica::run(replica))
+            verb(start_logging("warn"), verbs::cell::replica::run(replica))
         }
         Verb::Config { verb: ConfigVerb::Check { role, file, set } } => {
             role.check(&file, &set)?;
             verbs::output::line(&format!("{} is a valid {role} configuration", file.display()))
         }
         Verb::Config { verb: ConfigVerb::Example { role } } => verbs::output::text(role.example()),
-        Verb::Ca { verb: asked } => verb(start_logging("warn"), ca::run(asked)),
-        Verb::Token { verb: token } => verb(start_logging("warn"), verbs::token::run(token)),
+        Verb::Ca { verb: asked } => verb(start_logging("warn"), verbs::auth::ca::run(asked)),
+        Verb::Token { verb: token } => verb(start_logging("warn"), verbs::auth::token::run(token)),
         Verb::Init(arguments) => verb(start_logging("warn"), setup::init::run(*arguments)),
         Verb::Join(arguments) => verb(start_logging("warn"), setup::join::run(*arguments)),
         Verb::Doctor(arguments) => verb(start_logging("warn"), doctor::run(arguments)),

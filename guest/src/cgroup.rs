@@ -3,7 +3,7 @@
 use crate::calls::bpf;
 use crate::device_rules;
 use crate::trouble::{Trouble, While as _};
-use berth_model::confinement::Limits;
+use berth_model::container::confinement::Limits;
 use berth_model::guest::GuestSpec;
 use berth_model::stream::Sample;
 use berth_model::units::Bytes;

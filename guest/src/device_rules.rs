@@ -5,7 +5,7 @@
 use crate::calls::bpf::{
     AND, COPY, EXIT, JUMP_ANY_BIT, JUMP_UNEQUAL, LOAD_32, SET, SHIFT_RIGHT, instruction,
 };
-use berth_model::device::{Device, DeviceKind};
+use berth_model::container::device::{Device, DeviceKind};
 use berth_model::guest::GuestSpec;
 use berth_model::volume::Mount;
 

@@ -1,7 +1,7 @@
 //! Whether a container is well: when it is checked next, and what its checks come to. Pure; the rules
 //! are those of Docker's engine.
 
-use berth_model::health::{CheckResult, Health, HealthCheck, HealthReport};
+use berth_model::container::health::{CheckResult, Health, HealthCheck, HealthReport};
 
 const MS: u64 = 1_000_000;
 

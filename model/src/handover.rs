@@ -7,9 +7,9 @@
 //! ```
 //! Either may end it with `GivenUp`. Nothing here decides whose the run is, see [`crate::migration`].
 
-use crate::exec::ExecState;
+use crate::container::exec::ExecState;
+use crate::container::health::HealthReport;
 use crate::guest::{ExitStatus, HostToGuest};
-use crate::health::HealthReport;
 use crate::ids::{DatastoreId, Epoch, ExecId};
 use crate::migration::MigrationCost;
 use crate::stream::bytes;
@@ -133,7 +133,7 @@ pub struct AgentLink {
     pub beside: Vec<Conversation>,
 }
 
-/// How far node and agent have come with a process beside the main one, see [`crate::exec`].
+/// How far node and agent have come with a process beside the main one, see [`crate::container::exec`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Conversation {
     /// As the agent knows it.

@@ -4,7 +4,7 @@
 //! [`crate::event`] is another matter: changes of objects, for those who follow the fleet.
 
 use crate::container::NetworkMode;
-use crate::health::Health;
+use crate::container::health::Health;
 use crate::ids::{ContainerId, EndpointId, Epoch, ExecId, NetworkId};
 use crate::units::{Bytes, Timestamp};
 use serde::{Deserialize, Serialize};

@@ -6,86 +6,70 @@
 //! in the tests. JSON for people lives apart, in `view`.
 
 pub mod assignment;
+pub mod auth;
 pub mod availability;
-pub mod certificate;
 pub mod change;
 pub mod cluster;
 pub mod command;
-pub mod confinement;
 pub mod container;
-pub mod cpu;
-pub mod datastore;
-pub mod demand;
-pub mod device;
 pub mod endpoint;
-pub mod errand;
 pub mod event;
-pub mod exec;
-pub mod explanation;
 pub mod feature_level;
 pub mod guest;
 pub mod handover;
 pub mod happening;
-pub mod health;
-pub mod host;
 pub mod ids;
 pub mod image;
-pub mod log_driver;
 pub mod meta;
 pub mod migration;
 pub mod mobility;
 pub mod network;
 pub mod notation;
-pub mod reference;
-pub mod registry;
+pub mod placement;
 pub mod rejection;
 pub mod report;
-pub mod reservation;
-pub mod restart;
 pub mod revision;
-pub mod rule;
 pub mod session;
 pub mod stream;
-pub mod token;
 pub mod units;
 pub mod view;
 pub mod volume;
 
 pub use assignment::{Assignment, AssignmentUpdate, RunOrder, VmOrder, Want};
+pub use auth::token::{Access, Credential, Grant, Token};
 pub use change::Change;
+pub use cluster::datastore::{Datastore, DatastoreTrouble};
+pub use cluster::host::{Held, Host, HostFacts, HostState, NumaNodes, Supply};
 pub use cluster::{Admission, Cluster, ClusterPolicy, Strategy};
 pub use command::{Command, CommandBody};
-pub use confinement::{Confinement, Limits};
+pub use container::confinement::{Confinement, Limits};
+pub use container::exec::{ExecSpec, ExecStanding, ExecState};
+pub use container::health::{Health, HealthCheck, HealthReport};
+pub use container::log_driver::LogDriver;
+pub use container::restart::{RestartPolicy, Restarts};
 pub use container::{ContainerSpec, ContainerVm, Exit, VmState};
-pub use datastore::{Datastore, DatastoreTrouble};
-pub use demand::{Demand, DiskDemand, Shares};
 pub use endpoint::{Endpoint, Quota, Usage};
 pub use event::{Event, Subject, What};
-pub use exec::{ExecSpec, ExecStanding, ExecState};
-pub use explanation::{Explanation, Filter, Refusal};
 pub use feature_level::FeatureLevel;
 pub use happening::{Deed, Happening, Named, Told};
-pub use health::{Health, HealthCheck, HealthReport};
-pub use host::{Held, Host, HostFacts, HostState, NumaNodes, Supply};
 pub use ids::{
     BlobDigest, CellId, ClusterId, ContainerId, DatastoreId, EndpointId, Epoch, ExecId, GangId,
     Generation, HostId, IdempotencyKey, ImageId, LayerId, NetworkId, RequestId, ReservationId,
     RuleId, TokenId, VolumeId,
 };
 pub use image::Image;
-pub use log_driver::LogDriver;
 pub use meta::Meta;
 pub use network::{
     Attachments, HostPort, Network, Nic, Protocol, PublishedPort, Rates, Subnet, Subnet6,
     SwitchAddress, Trust,
 };
+pub use placement::demand::{Demand, DiskDemand, Shares};
+pub use placement::explanation::{Explanation, Filter, Refusal};
+pub use placement::reservation::{Place, PlacementWish, Reservation, Victim};
+pub use placement::rule::{Rule, RuleKind, RuleSpec, Scope, Selector, Strength};
 pub use rejection::Rejection;
 pub use report::{Fact, FoundVm, Report};
-pub use reservation::{Place, PlacementWish, Reservation, Victim};
-pub use restart::{RestartPolicy, Restarts};
 pub use revision::{Incarnation, Revision};
-pub use rule::{Rule, RuleKind, RuleSpec, Scope, Selector, Strength};
-pub use token::{Access, Credential, Grant, Token};
 pub use units::{Bytes, MilliCpus, Permille, Resources, Timestamp};
 pub use volume::{
     JobReport, JobState, Volume, VolumeJob, VolumeMount, VolumePlace, VolumeSchedule,

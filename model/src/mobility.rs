@@ -3,9 +3,9 @@
 //! What the two nodes of a live migration are told stands in [`crate::migration`].
 
 use crate::availability::ShutdownPolicy;
-use crate::explanation::{Explanation, Refusal};
 use crate::ids::{ClusterId, ContainerId, EndpointId, Epoch, HostId};
 use crate::migration::{Copies, MigrationCost, MigrationNumber, MigrationOrder, Progress};
+use crate::placement::explanation::{Explanation, Refusal};
 use crate::units::{Bytes, Timestamp};
 use serde::{Deserialize, Serialize};
 

@@ -1,12 +1,12 @@
 //! Why apply says no. The same on every replica; changes nothing.
 
-use crate::explanation::Refusal;
 use crate::feature_level::FeatureLevel;
 use crate::ids::{
     ClusterId, ContainerId, DatastoreId, Epoch, HostId, ImageId, ReservationId, RuleId, TokenId,
     VolumeId,
 };
 use crate::mobility::Obstacle;
+use crate::placement::explanation::Refusal;
 use crate::units::{Bytes, MilliCpus};
 use serde::{Deserialize, Serialize};
 

@@ -2,7 +2,7 @@
 
 use crate::assignment::RunOrder;
 use crate::container::Exit;
-use crate::health::Health;
+use crate::container::health::Health;
 use crate::ids::{ContainerId, DatastoreId, Epoch, ExecId, NetworkId};
 use crate::migration::{MigrationCost, MigrationNumber, Progress};
 use crate::units::Timestamp;

@@ -5,9 +5,9 @@
 //! followers tell where the cell's schedulers are, so that a node finds those that came later.
 
 use crate::assignment::AssignmentUpdate;
+use crate::auth::certificate::Revocations;
 use crate::availability::witness::{Sighting, Watch};
-use crate::certificate::Revocations;
-use crate::host::HostFacts;
+use crate::cluster::host::HostFacts;
 use crate::ids::{CellId, ContainerId, Generation};
 use crate::network::DirectoryUpdate;
 use crate::report::Report;

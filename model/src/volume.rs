@@ -13,10 +13,10 @@
 //! What takes time is a [`VolumeJob`] in the volume's record, one at a time. The fleet alone says what
 //! follows it.
 
-use crate::device::Device;
+use crate::container::device::Device;
 use crate::ids::{DatastoreId, EndpointId, Epoch, VolumeId};
 use crate::meta::Meta;
-use crate::rule::Selector;
+use crate::placement::rule::Selector;
 use crate::units::{Bytes, Timestamp};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;

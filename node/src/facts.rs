@@ -5,37 +5,30 @@
 
 mod addresses;
 
-use crate::datastore::{Look, Registrar, locks};
-use crate::hypervisor::GuestCpu;
 use crate::keeper::decide::LeaseState;
 use crate::networks::Networks;
 use crate::options::Settings;
-use crate::switch::Introduction;
-use crate::topology::Topology;
 use berth_metrics::node::NodeMetrics;
 use berth_model::availability::{FENCES_LABEL, FENCES_STRONG, FENCES_WEAK};
-use berth_model::cpu::{CPU_LEVEL_LABEL, CPU_VENDOR_LABEL};
-use berth_model::datastore::DATASTORE_LABEL;
-use berth_model::device::DEVICES_LABEL;
-use berth_model::host::{Accelerator, HostFacts, NumaNode, NumaNodes, Supply};
+use berth_model::cluster::cpu::{CPU_LEVEL_LABEL, CPU_VENDOR_LABEL};
+use berth_model::cluster::datastore::DATASTORE_LABEL;
+use berth_model::cluster::host::{Accelerator, HostFacts, NumaNode, NumaNodes, Supply};
+use berth_model::container::device::DEVICES_LABEL;
 use berth_model::migration::{MIGRATES_LABEL, MIRRORS_LABEL};
 use berth_model::network::{
     ADDRESSES_LABEL, NETWORKS_LABEL, OWN_PORTS_LABEL, SWITCH_LABEL, VXLAN_LABEL,
 };
 use berth_model::volume::{BACKUPS_LABEL, KNOWN, VOLUMES_LABEL};
 use berth_model::{Bytes, MilliCpus, Resources};
+use berth_node_base::topology::Topology;
+use berth_node_datastore::{Look, Registrar, locks};
+use berth_node_hypervisor::{GuestCpu, overhead};
+use berth_node_switch::Introduction;
 use std::collections::BTreeMap;
 use std::fs;
 use std::io;
 use std::path::Path;
 use tokio::sync::watch;
-
-/// Memory of a hypervisor process beside its guest's, under QEMU's own translator. Measured with
-/// Debian's cloud kernel: 217 MiB resident for a guest of 128 MiB, of which the translated code and
-/// the blobs of kernel and initramfs are most.
-const OVERHEAD_TCG: Bytes = Bytes::mib(96);
-/// The same where the processor runs the guest: nothing is translated.
-const OVERHEAD_KVM: Bytes = Bytes::mib(48);
 
 /// What stays as it is while the node runs.
 pub struct Machine {
@@ -153,7 +146,7 @@ impl Gatherer {
             boot_id: read("/proc/sys/kernel/random/boot_id")?,
             kernel: read("/proc/sys/kernel/osrelease")?,
             hypervisor: self.machine.hypervisor.clone(),
-            build: crate::BUILD.to_owned(),
+            build: berth_node_base::BUILD.to_owned(),
             labels,
             supply: self.supply(capacity)?,
         })
@@ -182,7 +175,7 @@ impl Gatherer {
     fn supply(&self, capacity: Resources) -> Result<Supply, FactsError> {
         let settings = &self.settings;
         let topology = Topology::here()
-            .map_err(|source| FactsError { path: crate::topology::SYSTEM, source })?;
+            .map_err(|source| FactsError { path: berth_node_base::topology::SYSTEM, source })?;
         let numa = if settings.numa.is_empty() {
             numa_nodes(&topology, capacity)
         } else {
@@ -203,11 +196,6 @@ impl Gatherer {
 fn listed(values: impl IntoIterator<Item = impl ToString>) -> String {
     let texts: Vec<String> = values.into_iter().map(|value| value.to_string()).collect();
     texts.join(",")
-}
-
-/// Changes when the machine boots.
-pub fn boot_id() -> io::Result<String> {
-    Ok(fs::read_to_string("/proc/sys/kernel/random/boot_id")?.trim().to_owned())
 }
 
 /// What container VMs may use of this host.
@@ -253,15 +241,6 @@ fn numa_nodes(topology: &Topology, capacity: Resources) -> Vec<NumaNode> {
         .collect()
 }
 
-/// Memory that a hypervisor process costs beside its guest's.
-pub const fn overhead(accelerator: Accelerator) -> Bytes {
-    match accelerator {
-        Accelerator::Kvm => OVERHEAD_KVM,
-        Accelerator::Tcg => OVERHEAD_TCG,
-        Accelerator::Simulated => Bytes::ZERO,
-    }
-}
-
 fn total_memory(meminfo: &str) -> Option<Bytes> {
     let line = meminfo.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
     let kib: u64 = line.trim().strip_suffix("kB")?.trim().parse().ok()?;
@@ -276,7 +255,8 @@ fn read(path: &'static str) -> Result<String, FactsError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::topology::Node;
+    use berth_node_base::clock::boot_id;
+    use berth_node_base::topology::Node;
 
     #[test]
     fn memory_is_read_from_what_the_kernel_says() {

@@ -1,43 +1,28 @@
 //! One host: obeys assignments, runs container VMs, reports what it saw, serves their streams.
 //!
 //! Three processes live here: [`run`] is the node, [`keeper::run`] renews the host's leases and
-//! fences, [`switch::run`] holds its network state. Each goes on without the others.
+//! fences, [`berth_node_switch::run`] holds its network state. Each goes on without the others.
 
 pub mod agent;
 pub mod assignment_diff;
-mod causes;
-pub mod clock;
-pub mod control;
-pub mod datastore;
 pub mod facts;
-pub mod hypervisor;
-pub mod images;
-mod json_file;
 pub mod keeper;
+pub mod keeper_link;
 mod mailbox;
 pub mod metrics_server;
-pub mod mounts;
 pub mod networks;
 pub mod options;
 pub mod output;
-mod qcow2;
-mod randomness;
-mod readiness;
-pub mod registry;
 mod run;
 pub mod session;
 #[cfg(test)]
 mod stage;
 mod standing;
 pub mod streams;
-pub mod switch;
-mod topology;
 mod usage;
 pub mod vm;
+pub mod vm_settings;
 pub mod volumes;
 pub mod witness;
 
 pub use run::{NodeError, run, run_with};
-
-/// Version of berth, as peers and people see it.
-pub const BUILD: &str = env!("CARGO_PKG_VERSION");

@@ -9,11 +9,12 @@
 //! Promises: a node that starts again takes nothing from machines that run: until a leader speaks, the switch
 //! keeps what it has. Does not: decide where a frame goes, or who has which address.
 
-use crate::hypervisor::qemu::cable;
 use crate::options::Closed;
-use crate::switch::{self, Cable, Introduction, Lease, NetworkState, Seen, Wish};
 use berth_metrics::node::NodeMetrics;
 use berth_model::network::{DirectoryUpdate, SwitchAddress};
+use berth_node_base::nic;
+use berth_node_hypervisor::qemu::cable;
+use berth_node_switch::{self as switch, Cable, Introduction, Lease, NetworkState, Seen, Wish};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::net::{IpAddr, SocketAddr};
@@ -55,7 +56,7 @@ impl Networks {
     /// Of the host with this run directory. Blocks while it removes what machines left that are gone.
     pub fn open(run_directory: &Path, way_out: bool) -> Networks {
         let left = words(run_directory);
-        cable::sweep(&switch::cables(run_directory), &left);
+        cable::sweep(&nic::cables(run_directory), &left);
         let state = NetworkState { way_out, ..NetworkState::default() };
         Networks(Arc::new(Shared {
             run_directory: run_directory.to_owned(),
@@ -179,7 +180,7 @@ impl Networks {
             held.forget(&word);
             held.state.cables.remove(&word);
         });
-        cable::discard(&switch::cables(&self.0.run_directory), &word);
+        cable::discard(&nic::cables(&self.0.run_directory), &word);
     }
 
     /// Who is where, as this node knows it.
@@ -238,9 +239,10 @@ fn words(run_directory: &Path) -> BTreeSet<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::stage::{DEADLINE, container};
+    use crate::stage::container;
     use berth_model::network::{Directory, HostPort, PortTarget};
     use berth_model::{NetworkId, Protocol, Subnet};
+    use berth_node_base::testing::DEADLINE;
     use std::net::Ipv4Addr;
 
     const LEFT: &str = "00000000000000aa";
@@ -296,7 +298,7 @@ mod tests {
         let run = tempfile::tempdir().unwrap();
         let mut before = NetworkState::clone(&before(run.path()));
         before.cables.insert(GONE.to_owned(), cable_of(2));
-        let sockets = switch::cables(run.path());
+        let sockets = nic::cables(run.path());
         fs::create_dir_all(&sockets).unwrap();
         let socket = |word: &str| sockets.join(format!("{word}.vm"));
         for word in [LEFT, GONE] {

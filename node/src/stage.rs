@@ -1,18 +1,11 @@
 //! For tests: a host with a simulated hypervisor, a datastore and an agent, but no schedulers.
 
-mod alone;
-
-pub use alone::is_alone;
-
 use crate::agent::{Agent, Introduce, Locate, Surroundings, Visit};
-use crate::datastore::{Datastore, DatastoreOptions, Reached};
-use crate::hypervisor::VolumeDisk;
-use crate::hypervisor::simulated::Simulated;
 use crate::mailbox::{Mailbox, Posted};
 use crate::networks::Networks;
 use crate::session::{Orders, Report};
 use crate::vm::migration::Passages;
-use crate::vm::{saved_settings, scripted};
+use crate::vm::saved_settings;
 use actix::{Actor, Addr, Context, Handler};
 use berth_metrics::Registry;
 use berth_metrics::node::NodeMetrics;
@@ -23,25 +16,15 @@ use berth_model::{
     Bytes, ContainerId, DatastoreId, EndpointId, Epoch, Fact, Generation, Meta, Timestamp, Volume,
     VolumeId, VolumeMount, VolumePlace, VolumeState,
 };
-use std::net::SocketAddr;
+use berth_node_base::testing::DEADLINE;
+use berth_node_datastore::{Datastore, DatastoreOptions, Reached};
+use berth_node_hypervisor::VolumeDisk;
+use berth_node_hypervisor::simulated::Simulated;
+use berth_node_hypervisor::testing::scripted;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
 use tempfile::TempDir;
-use tokio::net::TcpSocket;
 use tokio::sync::{mpsc, watch};
-
-pub const DEADLINE: Duration = Duration::from_secs(20);
-
-/// A port of loopback that no other test is given while the socket lives. It refuses connections until
-/// somebody listens there.
-pub fn reserved_port() -> (TcpSocket, SocketAddr) {
-    let socket = TcpSocket::new_v4().unwrap();
-    socket.set_reuseaddr(true).unwrap();
-    socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
-    let address = socket.local_addr().unwrap();
-    (socket, address)
-}
 
 /// What outlives a node process.
 pub struct Machine {

@@ -130,7 +130,7 @@ const fn name(standing: Standing) -> &'static str {
 mod tests {
     use super::*;
     use crate::session::Terms;
-    use crate::stage::{DEADLINE, is_alone};
+    use berth_node_base::testing::{DEADLINE, is_alone};
     use std::process::{Command, Stdio};
 
     fn contact(landmarks: &[&str]) -> Contact {

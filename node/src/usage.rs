@@ -4,14 +4,14 @@
 //! hypervisor holds at the second.
 
 use crate::agent::ListRuns;
-use crate::clock::since_boot_ms;
-use crate::hypervisor::ProcessUsage;
-use crate::keeper::decide::{Millis, RunId};
+use crate::keeper::decide::RunId;
 use crate::mailbox::Mailbox;
 use crate::session::{Contact, Testify};
 use berth_metrics::fencing::FencingMetrics;
 use berth_model::session::FromNode;
 use berth_model::{ContainerId, MilliCpus, Resources};
+use berth_node_base::clock::{Millis, since_boot_ms};
+use berth_node_hypervisor::ProcessUsage;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::sync::watch;

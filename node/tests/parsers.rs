@@ -2,9 +2,9 @@
 //! from those who want a stream.
 
 use berth_fuzz::Fuzz;
-use berth_model::certificate::{Holder, Revocation};
-use berth_model::errand::Errand;
-use berth_model::exec::{FromExec, ToExec};
+use berth_model::auth::certificate::{Holder, Revocation};
+use berth_model::container::errand::Errand;
+use berth_model::container::exec::{FromExec, ToExec};
 use berth_model::guest::{
     Capabilities, ExitCause, ExitStatus, GuestToHost, HostToGuest, ProcessSpec, Standing,
     StartFailure, Stdio,

@@ -10,10 +10,10 @@ use berth_model::{
     Bytes, DatastoreId, EndpointId, Epoch, Meta, Timestamp, Volume, VolumeId, VolumePlace,
     VolumeState,
 };
-use berth_node::datastore::{Datastore, DatastoreOptions};
-use berth_node::hypervisor::qemu::{AcceleratorChoice, Qemu, QemuOptions};
-use berth_node::hypervisor::{Hypervisor, PIECE, VolumeDisk};
 use berth_node::volumes;
+use berth_node_datastore::{Datastore, DatastoreOptions};
+use berth_node_hypervisor::qemu::{AcceleratorChoice, Qemu, QemuOptions};
+use berth_node_hypervisor::{Hypervisor, PIECE, VolumeDisk};
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 use std::collections::BTreeSet;

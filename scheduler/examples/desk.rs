@@ -9,17 +9,19 @@
 #![expect(clippy::disallowed_methods, reason = "measures time")]
 
 use berth_model::cluster::ClusterPolicy;
+use berth_model::cluster::host::{Accelerator, Supply};
 use berth_model::command::{Bootstrap, Command, CommandBody, Principal};
 use berth_model::endpoint::EndpointDefaults;
-use berth_model::host::{Accelerator, Supply};
-use berth_model::reservation::PlacementWish;
+use berth_model::placement::reservation::PlacementWish;
 use berth_model::{
     Bytes, CellId, ClusterId, Demand, EndpointId, HostFacts, HostId, MilliCpus, Permille,
     RequestId, ReservationId, Resources, Timestamp,
 };
 use berth_scheduler::Fleet;
-use berth_scheduler::fleet::format;
-use berth_scheduler::planner::placing::{Desk, Limits, Now, Outcome, PlaceMode, PlaceWish, Wanted};
+use berth_scheduler_core::fleet::format;
+use berth_scheduler_core::planner::placing::{
+    Desk, Limits, Now, Outcome, PlaceMode, PlaceWish, Wanted,
+};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -10,7 +10,7 @@
 
 use std::time::{Duration, Instant};
 
-use berth_scheduler::failover::{ANY_HOST, Cluster, Failover, Host, Room, Tolerance, Vm};
+use berth_scheduler_solvers::failover::{ANY_HOST, Cluster, Failover, Host, Room, Tolerance, Vm};
 
 const GIB: u64 = 1 << 30;
 

@@ -8,7 +8,7 @@
 #![expect(clippy::print_stdout, reason = "an example speaks to whoever runs it")]
 
 use berth_model::{Bytes, MilliCpus, Resources};
-use berth_scheduler::packing::{
+use berth_scheduler_solvers::packing::{
     Budget, Guide, HostRow, Plan, Settings, VmRow, lower_bound, plan_moves,
 };
 use std::collections::BTreeMap;

@@ -7,20 +7,20 @@
 
 #![expect(clippy::print_stdout, reason = "prints its measurements")]
 
+use berth_model::cluster::host::{Accelerator, DatastoreFacts, Supply};
 use berth_model::cluster::{ClusterPolicy, Strategy};
 use berth_model::command::{
     Bootstrap, Command, CommandBody, NewRule, Planned, Principal, Reserve, ReserveItem,
 };
 use berth_model::endpoint::EndpointDefaults;
-use berth_model::host::{Accelerator, DatastoreFacts, Supply};
-use berth_model::reservation::PlacementWish;
-use berth_model::rule::{RuleKind, RuleSpec, Scope, Selector, Strength, Term};
+use berth_model::placement::reservation::PlacementWish;
+use berth_model::placement::rule::{RuleKind, RuleSpec, Scope, Selector, Strength, Term};
 use berth_model::{
     Bytes, CellId, ClusterId, DatastoreId, Demand, EndpointId, HostFacts, HostId, MilliCpus,
     Permille, RequestId, ReservationId, Resources, RuleId, Timestamp,
 };
 use berth_scheduler::Fleet;
-use berth_scheduler::placement::{Ask, Mirror};
+use berth_scheduler_core::placement::{Ask, Mirror};
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 use std::collections::BTreeMap;

@@ -10,20 +10,8 @@
 //! at one index holds the same [`Fleet`]. Does not: speak HTTP, nor read configuration files.
 
 pub mod actor;
-pub mod assignment;
 pub mod backup;
-pub mod balancing;
-pub mod detection;
-pub mod directory;
-pub mod failover;
-pub mod fleet;
-pub mod liveness;
-pub mod mobility;
 pub mod options;
-pub mod packing;
-pub mod placement;
-pub mod planner;
-pub mod whatif;
 
 pub use actor::handle::{
     Accepted, Consistency, ReadError, Reading, Request, Scheduler, SubmitError,
@@ -31,10 +19,10 @@ pub use actor::handle::{
 pub use actor::placer::PlaceRequest;
 pub use actor::start::{StartError, start};
 pub use actor::watching::Fleets;
-pub use fleet::Fleet;
+pub use berth_scheduler_core::fleet::Fleet;
+pub use berth_scheduler_core::planner::placing::{PlaceAnswer, PlaceMode, PlaceWish, Placed};
+pub use berth_scheduler_core::whatif::{Answer, Question};
 pub use options::{BootstrapOptions, Options, OptionsError, SpaceOptions};
-pub use planner::placing::{PlaceAnswer, PlaceMode, PlaceWish, Placed};
-pub use whatif::{Answer, Question};
 
 /// What a cell's replicas are, and how they may change.
 pub mod replicas {

@@ -3,9 +3,9 @@
 //! Promises: the same for the same arguments; ids of hosts are in the order of their numbers.
 //! Does not: choose sizes; `made_up` and the traces do.
 
+use berth_model::cluster::host::Accelerator;
 use berth_model::command::{Bootstrap, CommandBody};
 use berth_model::endpoint::EndpointDefaults;
-use berth_model::host::Accelerator;
 use berth_model::{
     Bytes, CellId, ClusterId, ClusterPolicy, EndpointId, FeatureLevel, HostFacts, HostId, Permille,
     Resources, Strategy, Supply,

@@ -5,7 +5,7 @@
 
 use berth_model::{Bytes, ContainerVm, Host, HostId, NumaNodes, Resources};
 use berth_scheduler::Fleet;
-use berth_scheduler::placement::{Ask, Guides, scan};
+use berth_scheduler_core::placement::{Ask, Guides, scan};
 use std::collections::BTreeMap;
 
 /// What is taken of one host.

@@ -11,7 +11,7 @@ use crate::clock;
 use crate::made_up::{self, MadeUp, VM_OVERHEAD};
 use crate::sheet::Sheet;
 use berth_model::{Bytes, MilliCpus, Permille, Resources};
-use berth_scheduler::balancing::{self, HostRow, Plan, Settings, VmRow};
+use berth_scheduler_solvers::balancing::{self, HostRow, Plan, Settings, VmRow};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 

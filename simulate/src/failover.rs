@@ -10,13 +10,12 @@
 //! and many hosts the pairs are too many: some are drawn.
 
 use crate::checks::none_of;
-use crate::clock;
-use crate::lost_rack;
 use crate::made_up::{self, MadeUp, VM_OVERHEAD};
 use crate::sheet::Sheet;
 use crate::spread::quantile;
+use crate::{clock, lost_rack};
 use berth_model::{Permille, Resources};
-use berth_scheduler::failover::{
+use berth_scheduler_solvers::failover::{
     ANY_HOST, Cluster, Failover, Handle, Host, Room, Shortfall, Slot, Tolerance, Vm,
 };
 use rand::rngs::StdRng;

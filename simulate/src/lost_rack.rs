@@ -12,7 +12,7 @@ use crate::sheet::Sheet;
 use berth_model::availability::{Finding, Proof};
 use berth_model::command::{CommandBody, Planned};
 use berth_model::{Change, Fact, HostFacts, HostId, Strategy, VmState};
-use berth_scheduler::planner::{Outcome, Planner};
+use berth_scheduler_core::planner::{Outcome, Planner};
 use std::collections::BTreeMap;
 
 const CASE: &str = "rack";

@@ -5,9 +5,9 @@
 //! together fill a chosen share of them; every other one has local flash, as a label says.
 
 use crate::cell::{self, Cell};
+use berth_model::cluster::host::DatastoreFacts;
 use berth_model::command::{NewContainer, NewImage};
 use berth_model::container::{ContainerSpec, NetworkMode};
-use berth_model::host::DatastoreFacts;
 use berth_model::image::ImageConfig;
 use berth_model::{
     Bytes, ClusterPolicy, ContainerId, DatastoreId, Demand, HostFacts, HostId, ImageId, MilliCpus,

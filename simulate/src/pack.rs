@@ -17,7 +17,7 @@ use crate::plan::hosts_used;
 use crate::sheet::Sheet;
 use crate::trace::{Source, Trace, TraceError};
 use berth_model::{Bytes, Demand, HostId, Permille, Resources, Strategy};
-use berth_scheduler::packing::{
+use berth_scheduler_solvers::packing::{
     Budget, Guide, HostRow, Plan, Settings, VmRow, lower_bound, plan_moves,
 };
 use std::cmp::Reverse;

@@ -9,7 +9,7 @@ use std::process::{Child, Command, Stdio};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, UNIX_EPOCH};
 
-use berth_node::datastore::locks::lock_byte;
+use berth_node_datastore::locks::lock_byte;
 use rustix::process::Signal;
 
 use crate::cell::Cell;

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 
 use berth_model::endpoint::EndpointDefaults;
 use berth_model::{Bytes, Demand};
-use berth_node::hypervisor::qemu::clones::{Kind, Uplink};
+use berth_node_hypervisor::qemu::clones::{Kind, Uplink};
 
 /// The shared templates of cells whose hosts have one network driver.
 pub struct Templates(PathBuf);

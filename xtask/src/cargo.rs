@@ -19,7 +19,8 @@ const GUEST_FLAGS: &str = "-C target-feature=+crt-static -C relocation-model=sta
 
 /// Features that dev-dependencies turn on. Every development build names them, so that `up` and `test`
 /// compile each crate once; `up_and_test_share_their_dependencies` checks the list.
-const DEV_FEATURES: &str = "tokio/test-util,serde_json/unbounded_depth,berth-wire/planted";
+const DEV_FEATURES: &str = "tokio/test-util,serde_json/unbounded_depth,berth-wire/planted,\
+    berth-node/testing,berth-scheduler/testing";
 
 /// What a first run of the tests writes, and one that builds on it.
 const FRESH_GIB: u64 = 12;

@@ -6,7 +6,7 @@
 //! send an `Origin`, too, where they open a websocket, and it tells them from pages.
 
 use super::Denied;
-use berth_model::certificate::{Certificate, Holder};
+use berth_model::auth::certificate::{Certificate, Holder};
 use berth_model::{Credential, Timestamp};
 use berth_wire::tls::{Peer, Role};
 use std::net::IpAddr;

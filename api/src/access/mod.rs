@@ -198,7 +198,7 @@ async fn newest(scheduler: &Scheduler, wanted: Consistency) -> Result<Arc<Fleet>
 mod tests {
     use super::*;
     use berth_metrics::Registry;
-    use berth_model::certificate::{Certificate, Holder};
+    use berth_model::auth::certificate::{Certificate, Holder};
     use berth_model::cluster::ClusterPolicy;
     use berth_model::{CellId, Timestamp};
     use berth_scheduler::{BootstrapOptions, Options};

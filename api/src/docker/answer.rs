@@ -104,7 +104,7 @@ pub fn switching(protocol: &'static str, content: Option<&'static str>) -> Answe
 /// Headers of each answer of the engine.
 pub fn add_engine_headers(headers: &mut HeaderMap) {
     const HEADERS: [(&str, &str); 4] = [
-        ("api-version", super::version::API_VERSION),
+        ("api-version", crate::translate::version::API_VERSION),
         ("docker-experimental", "false"),
         ("ostype", "linux"),
         ("server", concat!("berth/", env!("CARGO_PKG_VERSION"), " (linux)")),

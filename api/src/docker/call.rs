@@ -6,12 +6,13 @@ use super::peer::Peer;
 use super::query::Query;
 use super::routes::{self, Endpoint, Served};
 use super::upload::Upload;
-use super::version::ApiVersion;
 use super::{
     Docker, build, containers, disk_use, events, images, networks, system, telling, volumes,
 };
 use crate::access::{self, Caller, Claim, Denied, Need};
 use crate::bringing::Bringing;
+use crate::controllers::SUBMIT_DEADLINE;
+use crate::translate::version::ApiVersion;
 use berth_metrics::api::{DOCKER, NO_ROUTE};
 use berth_model::command::CommandBody;
 use berth_model::{ContainerVm, Deed, EndpointId, RequestId};
@@ -19,11 +20,7 @@ use berth_scheduler::{Accepted, Consistency, Fleet, Request as Wish, Scheduler, 
 use bytes::Bytes;
 use hyper::{Method, Request, StatusCode};
 use std::sync::Arc;
-use std::time::Duration;
 use tokio::time::Instant;
-
-/// How long a command may take to be committed.
-pub(super) const SUBMIT_DEADLINE: Duration = Duration::from_secs(20);
 
 /// A request on its way through its endpoint.
 pub(super) struct Call {

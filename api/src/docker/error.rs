@@ -1,11 +1,11 @@
 //! Errors of the Docker endpoint, and the one place that maps trouble to Docker's status codes.
 
 use super::fields::Refused;
-use super::translate::Invalid;
 use crate::access::Denied;
 use crate::outcome::Ending;
 use crate::streams::StreamError;
-use berth_model::registry::RegistryTrouble;
+use crate::translate::Invalid;
+use berth_model::image::registry::RegistryTrouble;
 use berth_model::stream::StreamRefusal;
 use berth_model::{ContainerId, Explanation, Rejection};
 use berth_scheduler::{ReadError, SubmitError};

@@ -6,11 +6,11 @@
 use super::answer::{self, Answer, BodySender};
 use super::call::Call;
 use super::error::DockerError;
-use super::translate::event::{self, Message};
-use super::translate::filter::Filters;
-use super::translate::time;
 use crate::clock;
 use crate::listener::stopped;
+use crate::translate::event::{self, Message};
+use crate::translate::filter::Filters;
+use crate::translate::time;
 use berth_model::{EndpointId, Happening};
 use berth_scheduler::{Fleet, Scheduler};
 use bytes::Bytes;

@@ -3,13 +3,13 @@
 
 use super::call::View;
 use super::error::DockerError;
-use super::translate::container::Surroundings;
-use super::translate::network::{self, Listed};
-use super::translate::reference::{self, Reference};
 use super::volumes::show;
+use crate::translate::container::Surroundings;
+use crate::translate::image::reference::{self, Reference};
+use crate::translate::network::{self, Listed};
 use berth_model::network::Linked;
 use berth_model::{ContainerVm, Host, Image, VmState};
-use berth_scheduler::fleet::Prefixed;
+use berth_scheduler_core::fleet::Prefixed;
 
 impl View {
     /// As the engine resolves: the whole id, then a name with or without its slash, then the start

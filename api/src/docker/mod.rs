@@ -35,11 +35,10 @@ mod server;
 mod system;
 mod takeover;
 mod telling;
-pub mod translate;
 mod upload;
-mod version;
-pub(crate) mod volumes;
+mod volumes;
 
+use crate::controllers::Controllers;
 use crate::listener::{Listener, ServeError, Serving};
 use crate::streams::Streams;
 use berth_metrics::api::ApiMetrics;
@@ -47,7 +46,7 @@ use berth_scheduler::Scheduler;
 use berth_wire::tls::Tls;
 use std::sync::Arc;
 use telling::Teller;
-use tokio::sync::{Notify, watch};
+use tokio::sync::watch;
 
 /// What a Docker endpoint is to be.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -67,10 +66,7 @@ struct Docker {
     registries: Vec<String>,
     metrics: ApiMetrics,
     teller: Teller,
-    /// Told when an image may have been the last of its kind.
-    unneeded: Notify,
-    /// Told when the disk of a volume is to be deleted.
-    removals: Notify,
+    controllers: Arc<Controllers>,
     /// True once the endpoint is to stop.
     stop: watch::Receiver<bool>,
 }
@@ -84,23 +80,20 @@ pub async fn serve(
     metrics: ApiMetrics,
 ) -> Result<Serving, ServeError> {
     let (stop, stopped) = watch::channel(false);
+    let streams = Streams::new(tls.clone(), metrics.clone());
+    let controllers =
+        Controllers::new(scheduler.clone(), streams.clone(), metrics.clone(), stopped.clone());
     let docker = Arc::new(Docker {
         scheduler: scheduler.clone(),
-        streams: Streams::new(tls.clone(), metrics.clone()),
+        streams,
         endpoint: options.endpoint,
-        teller: Teller::start(scheduler.clone()),
+        teller: Teller::start(scheduler),
         registries: options.registries,
         metrics,
-        unneeded: Notify::new(),
-        removals: Notify::new(),
+        controllers: controllers.clone(),
         stop: stopped,
     });
-    let (collecting, removing) = (docker.clone(), docker.clone());
-    let (working, looking) = (docker.clone(), docker.clone());
     let serving = server::start(options.listener, docker, tls, stop).await?;
-    tokio::spawn(images::collect::run(collecting));
-    tokio::spawn(volumes::removal::run(removing));
-    tokio::spawn(volumes::jobs::run(working));
-    tokio::spawn(volumes::schedules::run(looking));
+    controllers.start();
     Ok(serving)
 }

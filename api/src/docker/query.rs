@@ -2,7 +2,7 @@
 
 use super::error::DockerError;
 use super::fields;
-use super::translate::Invalid;
+use crate::translate::Invalid;
 use std::collections::BTreeMap;
 
 /// The parameters of one request that are honoured.

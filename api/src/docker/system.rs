@@ -3,10 +3,10 @@
 use super::answer::{self, Answer};
 use super::call::Call;
 use super::error::DockerError;
-use super::translate::container::DRIVER;
-use super::translate::{time, volume};
-use super::version::{API_VERSION, API_VERSION_MIN, ENGINE_VERSION};
 use crate::clock;
+use crate::translate::container::DRIVER;
+use crate::translate::version::{API_VERSION, API_VERSION_MIN, ENGINE_VERSION};
+use crate::translate::{time, volume};
 use berth_model::{HostFacts, HostState, VmState};
 use berth_scheduler::Fleet;
 use bollard_stubs::models::{

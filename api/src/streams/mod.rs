@@ -4,7 +4,7 @@
 //! node's word that it is done is an error. Does not: retry, or know what a stream is for.
 
 use berth_metrics::api::ApiMetrics;
-use berth_model::registry::{Distribution, FoundRepository, LayerStep, RegistryTrouble};
+use berth_model::image::registry::{Distribution, FoundRepository, LayerStep, RegistryTrouble};
 use berth_model::stream::{
     DATA_MAX, FromNode, MESSAGE_MAX, PROTOCOL_MAX, PROTOCOL_MIN, StreamRefusal, StreamRequest,
     ToNode,

@@ -1,7 +1,7 @@
 //! What the guests of a played node find on their errands.
 
 use berth_model::Bytes;
-use berth_model::errand::{ChangeKind, Errand, FileChange, PathInfo, ProcessInfo};
+use berth_model::container::errand::{ChangeKind, Errand, FileChange, PathInfo, ProcessInfo};
 use berth_model::stream::{FromNode, OutputStream};
 use berth_wire::codec;
 

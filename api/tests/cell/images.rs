@@ -1,10 +1,10 @@
 //! What a played node does with images: nothing is stored, and registries are made up.
 
-use berth_model::image::{ImageConfig, ImageLayer};
-use berth_model::registry::{
+use berth_model::image::registry::{
     Credentials, Distribution, FoundRepository, LayerStep, Platform, PullOrder, RegistryTrouble,
     SearchOrder, Wanted,
 };
+use berth_model::image::{ImageConfig, ImageLayer};
 use berth_model::stream::{FromNode, ImageRecipe, LoadedImage, OutputStream, ToNode};
 use berth_model::{BlobDigest, Bytes, ImageId, LayerId};
 use berth_wire::link::{LinkReceiver, LinkSender};

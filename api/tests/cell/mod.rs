@@ -11,8 +11,8 @@ pub mod program;
 pub mod restless;
 pub mod volumes;
 
-use berth_api::placement::Limits;
-use berth_api::{Listener, Serving, docker, placement};
+use berth_api::v1::Limits;
+use berth_api::{Listener, Serving, docker, v1};
 use berth_metrics::Registry;
 use berth_metrics::api::ApiMetrics;
 use berth_model::cluster::ClusterPolicy;
@@ -119,8 +119,8 @@ impl Cell {
         let docker = docker::serve(docker_options, scheduler.clone(), tls.clone(), metrics.clone())
             .await
             .unwrap();
-        let api = placement::serve(
-            placement::Options {
+        let api = v1::serve(
+            v1::Options {
                 listener: at_address,
                 limits,
                 authority: Some(directory.path().join("ca")),

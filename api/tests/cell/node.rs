@@ -4,8 +4,8 @@ use super::errand::found;
 use super::exec::Execs;
 use super::program::{First, Run};
 use super::{Size, identity, images, volumes};
-use berth_model::health::CheckResult;
-use berth_model::host::{Accelerator, DatastoreFacts, NumaNode, Supply};
+use berth_model::cluster::host::{Accelerator, DatastoreFacts, NumaNode, Supply};
+use berth_model::container::health::CheckResult;
 use berth_model::migration::{MIGRATES_LABEL, MigrationCost};
 use berth_model::network::{Directory, NETWORKS_LABEL, SWITCH_LABEL, SwitchAddress};
 use berth_model::session::{self, FromScheduler};
@@ -155,7 +155,7 @@ pub fn facts(number: usize, size: Size) -> HostFacts {
         labels: BTreeMap::from([
             ("number".to_owned(), number.to_string()),
             (VOLUMES_LABEL.to_owned(), KNOWN.to_owned()),
-            (berth_model::device::DEVICES_LABEL.to_owned(), KNOWN.to_owned()),
+            (berth_model::container::device::DEVICES_LABEL.to_owned(), KNOWN.to_owned()),
             (format!("{BACKUPS_LABEL}vault"), KNOWN.to_owned()),
         ]),
         supply,

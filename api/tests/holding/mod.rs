@@ -2,7 +2,7 @@
 
 mod events;
 
-use berth_api::placement::Limits;
+use berth_api::v1::Limits;
 use berth_client::view::{
     AdmissionView, CapacityRequest, DemandRequest, ExtendRequest, HostPatch, PlacementItem,
     PlacementRequest, PolicyRequest, RuleKindView, RulePut, RuleRequest, TermView, WhatIfRequest,

@@ -1,8 +1,8 @@
 //! `berth keeper`.
 
 use super::{Arguments, EndSignal};
-use crate::config::{self, KeeperConfig};
 use anyhow::{Context, Result};
+use berth_cli_base::config::{self, KeeperConfig};
 
 pub async fn run(arguments: Arguments) -> Result<()> {
     let mut end = EndSignal::listen()?;

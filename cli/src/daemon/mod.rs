@@ -7,8 +7,8 @@ pub mod renewal;
 pub mod scheduler;
 pub mod switch;
 
-use crate::logging::{self, LogFormat};
 use anyhow::{Context, Result};
+use berth_cli_base::logging::{self, LogFormat};
 use std::path::PathBuf;
 use tokio::signal::unix::{SignalKind, signal};
 

@@ -2,8 +2,8 @@
 
 use super::renewal::{self, Issuer};
 use super::{Arguments, EndSignal, raise_open_files};
-use crate::config::{self, NodeConfig};
 use anyhow::{Context, Result};
+use berth_cli_base::config::{self, NodeConfig};
 use berth_wire::tls::Tls;
 
 pub async fn run(arguments: Arguments) -> Result<()> {

@@ -1,9 +1,9 @@
 //! Renews the certificate of a node or a scheduler before it expires, without a restart.
 
-use crate::clock;
-use crate::config::{NodeConfig, SchedulerConfig};
 use crate::setup::API_PORT;
 use anyhow::{Context, Result, anyhow};
+use berth_cli_base::clock;
+use berth_cli_base::config::{NodeConfig, SchedulerConfig};
 use berth_client::Client;
 use berth_client::view::{CertificateRequest, CertifiedRole};
 use berth_wire::pki::{self, Authority};

@@ -1,9 +1,9 @@
 //! `berth scheduler`: a replica, its nodes listener and its two HTTP APIs.
 
 use super::{Arguments, EndSignal, raise_open_files, renewal};
-use crate::config::scheduler::BackupSection;
-use crate::config::{self, SchedulerConfig};
 use anyhow::{Context, Result};
+use berth_cli_base::config::scheduler::BackupSection;
+use berth_cli_base::config::{self, SchedulerConfig};
 use berth_metrics::Registry;
 use berth_metrics::api::ApiMetrics;
 use berth_scheduler::{BootstrapOptions, Options};
@@ -31,10 +31,10 @@ pub async fn run(arguments: Arguments) -> Result<()> {
         renewal::issuer_of_scheduler(&own, peers.values().map(std::net::SocketAddr::ip))
     };
     actix_rt::spawn(renewal::keep_renewed(tls.clone(), config.tls.files(), issuer));
-    let api = berth_api::placement::serve(
-        berth_api::placement::Options {
+    let api = berth_api::v1::serve(
+        berth_api::v1::Options {
             authority: config.join.as_ref().map(|join| join.authority.clone()),
-            ..berth_api::placement::Options::new(listeners.0)
+            ..berth_api::v1::Options::new(listeners.0)
         },
         scheduler.clone(),
         tls.clone(),

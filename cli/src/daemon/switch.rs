@@ -1,14 +1,14 @@
 //! `berth switch`.
 
 use super::{Arguments, EndSignal, raise_open_files};
-use crate::config::{self, SwitchConfig};
 use anyhow::{Context, Result};
+use berth_cli_base::config::{self, SwitchConfig};
 
 pub async fn run(arguments: Arguments) -> Result<()> {
     let mut end = EndSignal::listen()?;
     raise_open_files();
     let config: SwitchConfig = config::load(&arguments.config, &arguments.set)?;
-    berth_node::switch::run(config, async move { end.received().await })
+    berth_node_switch::run(config, async move { end.received().await })
         .await
         .context("the switch cannot go on")
 }

@@ -1,12 +1,12 @@
 //! Checks of what runs container VMs: QEMU, KVM, the jail, control groups, the watchdog; and the clock.
 
 use super::{Finding, Machine, Stage, failure, ok, warning};
-use crate::config::{KeeperConfig, NodeConfig};
-use crate::up::tools;
-use berth_node::hypervisor::qemu::{self, AcceleratorChoice};
+use berth_cli_base::config::{KeeperConfig, NodeConfig};
+use berth_cli_base::tools;
 use berth_node::keeper::watchdog;
-use berth_node::mounts;
 use berth_node::options::HypervisorKind;
+use berth_node_base::mounts;
+use berth_node_hypervisor::qemu::{self, AcceleratorChoice};
 use std::fs;
 use std::path::Path;
 use std::process::Command;
@@ -31,7 +31,7 @@ fn agreement(node: &NodeConfig, machine: &Machine) -> Finding {
         let fix = "write both; `berth config example` prints them";
         return failure(CHECK, "a host needs a valid keeper.toml and switch.toml", fix);
     };
-    let places = |all: &[berth_node::datastore::DatastoreOptions]| {
+    let places = |all: &[berth_node_datastore::DatastoreOptions]| {
         all.iter()
             .map(|it| (it.name.clone(), it.path.clone()))
             .collect::<std::collections::BTreeSet<_>>()

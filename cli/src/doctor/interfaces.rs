@@ -45,7 +45,7 @@ pub fn main_address() -> IpAddr {
 
 /// Empty without iproute2.
 fn list<T: DeserializeOwned>(arguments: &[&str]) -> Vec<T> {
-    let program = crate::up::tools::find("ip");
+    let program = berth_cli_base::tools::find("ip");
     let output = program.and_then(|ip| Command::new(ip).arg("-json").args(arguments).output().ok());
     output.and_then(|output| serde_json::from_slice(&output.stdout).ok()).unwrap_or_default()
 }

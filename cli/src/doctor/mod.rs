@@ -9,12 +9,12 @@ pub mod interfaces;
 mod network;
 mod storage;
 
-use crate::config::{self, KeeperConfig, NodeConfig, Role, SchedulerConfig, SwitchConfig};
 use crate::setup::Layout;
 use crate::setup::configs::{Options, Plan};
-use crate::up::progress;
 use crate::verbs::output::{self, Format};
 use anyhow::{Context, Result, ensure};
+use berth_cli_base::config::{self, KeeperConfig, NodeConfig, Role, SchedulerConfig, SwitchConfig};
+use berth_cli_base::progress;
 use berth_model::notation::escape_line;
 use serde::Serialize;
 use std::path::{Path, PathBuf};

@@ -1,7 +1,7 @@
 //! Checks of the network: ports, the way to the schedulers, and the MTU.
 
 use super::{Finding, Machine, Stage, failure, interfaces, ok, warning};
-use crate::config::Role;
+use berth_cli_base::config::Role;
 use std::io::{self, ErrorKind};
 use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::time::Duration;

@@ -1,10 +1,10 @@
 //! Checks of datastores: mount options, writes as QEMU does them, and locks.
 
 use super::{Finding, Level, failure, ok, warning};
-use crate::config::NodeConfig;
-use berth_node::datastore::{DatastoreOptions, locks};
-use berth_node::hypervisor::qemu;
-use berth_node::mounts::{self, Mount};
+use berth_cli_base::config::NodeConfig;
+use berth_node_base::mounts::{self, Mount};
+use berth_node_datastore::{DatastoreOptions, locks};
+use berth_node_hypervisor::qemu;
 use std::fs::{self, File};
 use std::io;
 use std::path::Path;

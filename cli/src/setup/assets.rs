@@ -1,13 +1,13 @@
 //! `berth assets`: the guest kernel and initramfs of an installed berth.
 
 use super::Layout;
-use crate::up::progress;
 use crate::verbs::output;
 use anyhow::{Context, Result, ensure};
 use berth_assets::cache::Cache;
 use berth_assets::install::{self, CURRENT, Installed, Source};
 use berth_assets::kernel::Kernel;
 use berth_assets::packages::Apt;
+use berth_cli_base::progress;
 use std::path::{Path, PathBuf};
 
 /// See build.rs; empty in a development build.

@@ -1,10 +1,10 @@
 //! The configuration that `berth init` and `berth join` write: only the keys that differ from the defaults.
 
 use super::{Layout, PORT_BASE};
-use crate::config::{self, Role, names};
 use crate::doctor::{self, interfaces};
-use crate::up::mark::replace_file;
 use anyhow::{Context, Result, anyhow, ensure};
+use berth_cli_base::config::{self, Role, names};
+use berth_cli_base::files::replace_file;
 use berth_model::HostId;
 use berth_wire::tls::TlsFiles;
 use serde_json::{Value, json};
@@ -162,7 +162,7 @@ impl Plan {
             "run_directory": node["run_directory"],
             "state_directory": self.layout.state("switch"),
             "tunnel": self.at(STREAMS),
-            "own_ports": ([&[berth_node::switch::SSH_PORT], &scheduler_ports[..]].concat()),
+            "own_ports": ([&[berth_node_switch::SSH_PORT], &scheduler_ports[..]].concat()),
         });
         // The node's last: a machine that has it is a host.
         Ok(vec![

@@ -3,11 +3,11 @@
 //! Files in another user's home are written with that user's rights, so no link there can lead root astray.
 
 use super::Layout;
-use crate::config::{self, Role, SchedulerConfig};
 use crate::doctor::interfaces;
-use crate::up::progress;
 use crate::verbs::connection::Profile;
 use anyhow::{Context, Result, anyhow, ensure};
+use berth_cli_base::config::{self, Role, SchedulerConfig};
+use berth_cli_base::progress;
 use berth_wire::pki::{Authority, ISSUED_DAYS};
 use berth_wire::tls::{self, Identity};
 use rustix::process::{Gid, Uid, geteuid};
@@ -47,7 +47,7 @@ pub struct Create {
     #[arg(long, value_name = "FILE")]
     file: Option<PathBuf>,
     /// How long the certificate is valid.
-    #[arg(long, default_value_t = ISSUED_DAYS, value_parser = crate::ca::parse_validity)]
+    #[arg(long, default_value_t = ISSUED_DAYS, value_parser = crate::verbs::auth::ca::parse_validity)]
     days: u32,
     #[command(flatten)]
     layout: Layout,

@@ -5,12 +5,11 @@
 
 use super::configs::{API, Cell, DEFAULT, Files, NODES, Options, Plan};
 use super::{Layout, START_TIMEOUT, assets, check_first, context, systemd};
-use crate::clock;
-use crate::config::{self, NodeConfig, Role, SchedulerConfig};
-use crate::up::progress;
-use crate::verbs::token::JOIN_SECONDS;
-use crate::verbs::{output, pages};
+use crate::verbs::auth::token::JOIN_SECONDS;
+use crate::verbs::output;
 use anyhow::{Context, Result, anyhow, ensure};
+use berth_cli_base::config::{self, NodeConfig, Role, SchedulerConfig};
+use berth_cli_base::{clock, pages, progress};
 use berth_client::view::{GrantView, TokenRequest, VolumeStoreRequest};
 use berth_client::{Client, ListQuery, WriteOptions};
 use berth_model::volume::DEFAULT_STORE;

@@ -5,15 +5,15 @@
 
 use super::configs::{Cell, DEFAULT, Options, Plan, RAFT};
 use super::{API_PORT, Layout, init, systemd};
-use crate::config::Role;
-use crate::up::mark::replace_file;
-use crate::up::progress;
+use crate::verbs::auth::secret::Secret;
 use crate::verbs::output;
-use crate::verbs::secret::Secret;
 use anyhow::{Context, Result, bail, ensure};
+use berth_cli_base::config::Role;
+use berth_cli_base::files::replace_file;
+use berth_cli_base::progress;
 use berth_client::view::{JoinRequest, JoinedView, MemberRole, ReplicaRequest};
 use berth_client::{Client, Security, WriteOptions};
-use berth_model::token::JoinToken;
+use berth_model::auth::token::JoinToken;
 use berth_wire::pki;
 use berth_wire::tls::{self, Identity, Pin, Tls, TlsFiles, Trust};
 use std::path::{Path, PathBuf};

@@ -19,9 +19,9 @@ pub mod manual;
 pub mod shutdown;
 mod systemd;
 
-use crate::config::Role;
 use crate::doctor;
 use anyhow::{Context as _, Result, ensure};
+use berth_cli_base::config::Role;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;

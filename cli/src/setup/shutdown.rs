@@ -2,11 +2,11 @@
 //! shutdown policy to it, and this waits until the host is empty.
 
 use super::systemd;
-use crate::config::{self, NodeConfig};
 use crate::daemon::renewal::schedulers_of_node;
-use crate::up::progress;
 use crate::verbs::mobility::drain;
 use anyhow::{Context, Result};
+use berth_cli_base::config::{self, NodeConfig};
+use berth_cli_base::progress;
 use berth_client::view::ShutdownRequest;
 use berth_client::{Client, WriteOptions};
 use berth_wire::tls::Tls;

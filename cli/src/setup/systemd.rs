@@ -1,9 +1,9 @@
 //! berth's systemd units. The Debian package installs them; any other berth writes them with its own paths.
 
 use super::Layout;
-use crate::config::Role;
-use crate::up::mark::replace_file;
 use anyhow::{Context, Result, ensure};
+use berth_cli_base::config::Role;
+use berth_cli_base::files::replace_file;
 use std::path::Path;
 use std::process::Command;
 

@@ -1,7 +1,7 @@
 //! How a command reaches the API, and what it shows there.
 
+use super::auth::secret::{self, Secret};
 use super::output::Format;
-use super::secret::{self, Secret};
 use anyhow::{Context, Result, bail};
 use berth_client::{Client, Security};
 use berth_wire::tls::{Tls, TlsFiles, Trust};

@@ -2,8 +2,8 @@
 
 use super::connection::Connection;
 use super::output::{self, Format};
-use super::units;
 use anyhow::{Context, Result};
+use berth_cli_base::units;
 use berth_client::view::EventView;
 use berth_model::revision::OpaqueRevision;
 use futures_util::StreamExt;

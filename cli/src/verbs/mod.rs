@@ -1,36 +1,22 @@
 //! The verbs of the command line over `/v1`, a file each; and `bench`, which brings its own cell.
 
-pub mod ask;
-pub mod backup;
+pub mod auth;
 #[cfg(feature = "bench")]
 pub mod bench;
-pub mod change;
+pub mod cell;
+pub mod cluster;
 pub mod connection;
-pub mod create;
-pub mod demand;
+pub mod container;
 pub mod drain;
 pub mod events;
-pub mod explain;
 pub mod get;
-pub mod ha;
-pub mod incident;
 pub mod mobility;
 pub mod network;
-pub mod operate;
 pub mod output;
-pub mod pages;
-pub mod place;
-pub mod policy;
+pub mod placement;
 pub mod refused;
-pub mod replica;
-pub mod restore;
-pub mod revocation;
-pub mod rule;
-pub mod secret;
 pub mod selector;
 #[cfg(feature = "bench")]
 pub mod simulate;
-pub mod token;
-pub mod units;
 pub mod volume;
 mod warnings;

@@ -2,8 +2,9 @@
 
 use super::connection::Connection;
 use super::refused::told;
-use super::{get, output, pages};
+use super::{get, output};
 use anyhow::{Context, Result};
+use berth_cli_base::pages;
 use berth_client::WriteOptions;
 use berth_client::view::ContainerNetworkRequest;
 use berth_model::network::KeptAddresses;

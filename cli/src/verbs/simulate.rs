@@ -3,8 +3,8 @@
 //! Ends non-zero when a run fails; the same seed with `--trace-log` shows what led to it.
 
 use super::output;
-use crate::up::progress;
 use anyhow::{Context, Result, ensure};
+use berth_cli_base::progress;
 use berth_simulate::ha;
 use berth_simulate::storm::{self, Report, Trace, Verdict};
 use clap::{Subcommand, value_parser};

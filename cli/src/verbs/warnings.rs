@@ -2,8 +2,7 @@
 //!
 //! A name that matches nothing is not refused, because the host or cluster may be added later.
 
-use super::{pages, units};
-use crate::up::progress;
+use berth_cli_base::{pages, progress, units};
 use berth_client::view::{EndpointView, HostView, RuleKindView};
 use berth_client::{Client, ClientError};
 use berth_model::notation::escape_line;

@@ -4,11 +4,11 @@
 use crate::cases::{Case, boot, check, exited, run, shell, spec, start_failed, started};
 use crate::machine::{Parts, text_of};
 use crate::{Outcome, now};
-use berth_model::confinement::{Ulimit, UlimitResource};
-use berth_model::errand::{Errand, PathInfo};
-use berth_model::exec::{FromExec, ToExec};
+use berth_model::container::confinement::{Ulimit, UlimitResource};
+use berth_model::container::errand::{Errand, PathInfo};
+use berth_model::container::exec::{FromExec, ToExec};
+use berth_model::container::health::{Health, HealthCheck};
 use berth_model::guest::{Capabilities, ExitCause, GuestToHost, HostToGuest, ProcessSpec, Stdio};
-use berth_model::health::{Health, HealthCheck};
 use berth_wire::codec;
 use berth_wire::record::Stream;
 use std::time::Duration;

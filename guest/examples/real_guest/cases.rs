@@ -3,7 +3,7 @@
 
 use crate::machine::{Machine, Parts, bytes_of, text_of};
 use crate::{Outcome, now};
-use berth_model::confinement::{Confinement, Limits};
+use berth_model::container::confinement::{Confinement, Limits};
 use berth_model::guest::{
     BASE_SERIAL, Capabilities, DELTA_SERIAL, ExitCause, ExitStatus, GuestNetwork, GuestSpec,
     GuestToHost, HostToGuest, LOG_RESERVE, ProcessSpec, STDIN_DATA_MAX, STDIN_WINDOW, Standing,

@@ -12,7 +12,7 @@ use crate::power::say;
 use crate::source::{End, Poller};
 use crate::stdin::Stdin;
 use crate::trouble::Trouble;
-use berth_model::exec::{FromExec, OUTPUT_WINDOW, ToExec, output_cost};
+use berth_model::container::exec::{FromExec, OUTPUT_WINDOW, ToExec, output_cost};
 use berth_model::guest::{ExitCause, GuestToHost, StartFailure};
 use berth_model::stream::OutputStream;
 use rustix::io::Errno;

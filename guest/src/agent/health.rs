@@ -9,8 +9,8 @@ use crate::clock;
 use crate::container::{News, Process};
 use crate::health::Watch;
 use crate::source::{End, Poller};
+use berth_model::container::health::{CheckResult, HealthCheck};
 use berth_model::guest::{ExitCause, GuestSpec, GuestToHost, ProcessSpec, Stdio};
-use berth_model::health::{CheckResult, HealthCheck};
 use std::time::Duration;
 
 /// Stands for the check among the processes beside the main one; nodes draw other numbers.

@@ -5,7 +5,7 @@ use super::{Given, guard, mounts, terminal, verdict};
 use crate::account::{self, Account};
 use crate::trouble::{Trouble, While as _};
 use crate::{calls, capabilities, cgroup, environment, modprobe, program};
-use berth_model::confinement::{Ulimit, UlimitResource};
+use berth_model::container::confinement::{Ulimit, UlimitResource};
 use berth_model::guest::{Capabilities, GuestSpec, ProcessSpec, StartFailure, Stdio};
 use rustix::fd::{AsFd as _, OwnedFd};
 use rustix::fs::{Gid, Uid, fchown};

@@ -27,7 +27,7 @@ mod volumes;
 use crate::source::{End, MAIN, Poller, ProcessNumber, Source, Token};
 use crate::trouble::{Trouble, While as _};
 use crate::{calls, clock, errand};
-use berth_model::errand::Errand;
+use berth_model::container::errand::Errand;
 use berth_model::guest::{GuestSpec, ProcessSpec, StartFailure, Stdio};
 use berth_model::stream::OutputStream;
 use lines::Lines;

@@ -3,7 +3,7 @@
 
 use crate::root::{BASE, UPPER};
 use crate::trouble::{Trouble, While as _};
-use berth_model::errand::{ChangeKind, FileChange};
+use berth_model::container::errand::{ChangeKind, FileChange};
 use std::fs;
 use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};

@@ -14,7 +14,7 @@ mod unpack;
 
 use crate::trouble::{Trouble, While as _, plain};
 use crate::{calls, container::Given, container::verdict};
-use berth_model::errand::{Errand, PathInfo};
+use berth_model::container::errand::{Errand, PathInfo};
 use berth_model::guest::StartFailure;
 use berth_wire::codec;
 use rustix::fd::{AsRawFd as _, BorrowedFd, OwnedFd};

@@ -5,7 +5,7 @@
 
 use crate::trouble::{Trouble, While as _};
 use crate::{account, calls, cgroup};
-use berth_model::errand::ProcessInfo;
+use berth_model::container::errand::ProcessInfo;
 use berth_model::units::Bytes;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fd::OwnedFd;

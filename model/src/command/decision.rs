@@ -1,9 +1,9 @@
 //! What planners decided, as `Place` and `Reserve` carry it. `apply` checks each item again.
 
-use crate::explanation::Explanation;
-use crate::host::NumaNodes;
+use crate::cluster::host::NumaNodes;
 use crate::ids::{ContainerId, DatastoreId, EndpointId, Epoch, GangId, HostId, ReservationId};
-use crate::reservation::{Place, PlacementWish, Victim};
+use crate::placement::explanation::Explanation;
+use crate::placement::reservation::{Place, PlacementWish, Victim};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 

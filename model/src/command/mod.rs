@@ -16,25 +16,25 @@ pub use object::{
     RemovedImage,
 };
 
+use crate::auth::certificate::{Certificate, Holder};
 use crate::availability::{
     AvailabilityPolicy, Evidence, FenceNumber, Finding, Proof, ShutdownPolicy,
 };
-use crate::certificate::{Certificate, Holder};
 use crate::cluster::ClusterPolicy;
+use crate::cluster::host::HostFacts;
 use crate::container::StopOrder;
 use crate::endpoint::{EndpointDefaults, Quota};
 use crate::event::Subject;
 use crate::feature_level::FeatureLevel;
 use crate::happening::Told;
-use crate::host::HostFacts;
 use crate::ids::{
     ClusterId, ContainerId, DatastoreId, EndpointId, HostId, IdempotencyKey, ImageId, NetworkId,
     RequestId, ReservationId, RuleId, TokenId, VolumeId,
 };
 use crate::mobility::{Move, Reason};
 use crate::network::Nic;
+use crate::placement::rule::RuleSpec;
 use crate::report::Fact;
-use crate::rule::RuleSpec;
 use crate::units::{Bytes, Timestamp};
 use crate::volume::{JobReport, VolumeSchedule, VolumeStore, VolumeWork};
 use serde::{Deserialize, Serialize};

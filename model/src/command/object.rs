@@ -1,7 +1,9 @@
 //! What commands say of an object that they make, change or remove. `apply` checks it and adds the rest.
 
+use crate::auth::token::{Digest, Grant};
 use crate::cluster::ClusterPolicy;
 use crate::container::ContainerSpec;
+use crate::container::restart::RestartPolicy;
 use crate::endpoint::EndpointDefaults;
 use crate::ids::{
     CellId, ClusterId, ContainerId, DatastoreId, EndpointId, Epoch, ImageId, NetworkId,
@@ -9,9 +11,7 @@ use crate::ids::{
 };
 use crate::image::{ImageConfig, ImageLayer};
 use crate::network::{Outer, Subnet, Subnet6, Trust};
-use crate::restart::RestartPolicy;
-use crate::rule::RuleSpec;
-use crate::token::{Digest, Grant};
+use crate::placement::rule::RuleSpec;
 use crate::units::{Bytes, MilliCpus};
 use crate::volume::{VolumePlace, VolumeSnapshot};
 use serde::{Deserialize, Serialize};

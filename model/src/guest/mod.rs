@@ -11,7 +11,7 @@
 //!       ◄── Exited ──────────────────────         output complete, disks unmounted
 //!       ─── PowerOff ────────────────────►        the acknowledgement
 //! ```
-//! Processes beside the main one have a conversation each, see [`crate::exec`].
+//! Processes beside the main one have a conversation each, see [`crate::container::exec`].
 //!
 //! A machine that is made ahead gets `Rehearse` first, and is idle again when it says `Rehearsed`.
 //!
@@ -39,9 +39,9 @@ pub use spec::{
     GuestLease, GuestNetwork, GuestNic, GuestNics, GuestSpec, ProcessSpec, Stdio, TmpfsMount,
 };
 
-use crate::confinement::Limits;
-use crate::exec::{FromExec, ToExec};
-use crate::health::HealthReport;
+use crate::container::confinement::Limits;
+use crate::container::exec::{FromExec, ToExec};
+use crate::container::health::HealthReport;
 use crate::ids::VolumeId;
 use crate::stream::{Sample, bytes};
 use crate::units::Bytes;

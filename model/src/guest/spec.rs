@@ -1,8 +1,8 @@
 //! What an agent is told of its container: the process, its mounts and its NICs.
 
 use super::Capabilities;
-use crate::confinement::{Confinement, Limits, Ulimit};
-use crate::health::HealthCheck;
+use crate::container::confinement::{Confinement, Limits, Ulimit};
+use crate::container::health::HealthCheck;
 use crate::ids::ContainerId;
 use crate::units::Bytes;
 use serde::{Deserialize, Serialize};

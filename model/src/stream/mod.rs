@@ -15,12 +15,12 @@ pub use request::{
     BringOrder, ExecRequest, ImageRecipe, OutputFrom, SavedImage, StreamRequest, VolumeAsk,
 };
 
-use crate::exec::ExecState;
+use crate::container::exec::ExecState;
+use crate::container::health::HealthReport;
 use crate::guest::StartFailure;
-use crate::health::HealthReport;
 use crate::ids::{BlobDigest, ContainerId, DatastoreId, ExecId, HostId, ImageId};
+use crate::image::registry::{Distribution, FoundRepository, LayerStep, RegistryTrouble};
 use crate::image::{ImageConfig, ImageLayer};
-use crate::registry::{Distribution, FoundRepository, LayerStep, RegistryTrouble};
 use crate::units::Bytes;
 use serde::{Deserialize, Serialize};
 

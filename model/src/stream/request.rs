@@ -2,13 +2,13 @@
 
 use super::PROTOCOL_MIN;
 use crate::assignment::RunOrder;
-use crate::errand::Errand;
-use crate::exec::ExecSpec;
+use crate::container::errand::Errand;
+use crate::container::exec::ExecSpec;
 use crate::ids::{
     ContainerId, DatastoreId, EndpointId, Epoch, ExecId, HostId, ImageId, NetworkId, VolumeId,
 };
+use crate::image::registry::{Credentials, PullOrder, PushOrder, Repository, SearchOrder, Wanted};
 use crate::migration::MigrationNumber;
-use crate::registry::{Credentials, PullOrder, PushOrder, Repository, SearchOrder, Wanted};
 use crate::units::Timestamp;
 use crate::volume::Volume;
 use serde::{Deserialize, Serialize};

@@ -1,7 +1,7 @@
 //! Machines, as the fleet knows them.
 
 use super::{EvidenceView, MetaView};
-use crate::host::Accelerator;
+use crate::cluster::host::Accelerator;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;

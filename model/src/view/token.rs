@@ -1,7 +1,7 @@
 //! Tokens: who may ask the API for what, and which machines may join the cell.
 
 use super::{CertifiedRole, MetaView, bounds};
-use crate::token::Access;
+use crate::auth::token::Access;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;

@@ -1,14 +1,13 @@
 //! Between a node and the agents in its container VMs, which run on while the node is upgraded.
 
 use super::{CONTAINER, VOLUME, check, process};
-use berth_model::errand::Errand;
-use berth_model::exec::{FromExec, ToExec};
+use berth_model::container::errand::Errand;
+use berth_model::container::exec::{FromExec, ToExec};
+use berth_model::container::health::{CheckResult, HealthCheck};
 use berth_model::guest::{
     ExitCause, ExitStatus, GuestLease, GuestNetwork, GuestNic, GuestNics, GuestSpec, GuestToHost,
-    HostToGuest, Standing, StartFailure, TmpfsMount,
+    HostToGuest, ModuleChunk, ModuleRequest, Standing, StartFailure, TmpfsMount,
 };
-use berth_model::guest::{ModuleChunk, ModuleRequest};
-use berth_model::health::{CheckResult, HealthCheck};
 use berth_model::stream::OutputStream;
 use berth_model::{Bytes, Confinement, Health, HealthReport, Limits, MilliCpus};
 use expect_test::expect;

@@ -1,13 +1,13 @@
 //! Small enums that stand in the messages.
 
 use super::{check, networks};
-use berth_model::confinement::UlimitResource;
+use berth_model::cluster::host::Accelerator;
 use berth_model::container::NetworkMode;
-use berth_model::errand::{ChangeKind, Errand};
+use berth_model::container::confinement::UlimitResource;
+use berth_model::container::errand::{ChangeKind, Errand};
+use berth_model::container::log_driver::{Syslog, SyslogFormat, SyslogServer};
 use berth_model::guest::{ExitCause, Stdio};
-use berth_model::host::Accelerator;
-use berth_model::log_driver::{Syslog, SyslogFormat, SyslogServer};
-use berth_model::registry::{RegistryTrouble, Wanted};
+use berth_model::image::registry::{RegistryTrouble, Wanted};
 use berth_model::stream::{OutputFrom, OutputStream};
 use berth_model::{BlobDigest, Bytes, Health, LogDriver, RestartPolicy};
 use expect_test::expect;

@@ -1,19 +1,18 @@
 //! Between a node and the leader.
 
 use super::{CONTAINER, DATASTORE, check, networks, order};
-use berth_model::HostId;
+use berth_model::auth::certificate::{Holder, Revocation};
 use berth_model::availability::FenceNumber;
 use berth_model::availability::witness::{
     Fence, FencedRun, LeaseSeen, MachineKind, Sighting, Standing, Watch, Watched,
 };
-use berth_model::certificate::{Holder, Revocation};
+use berth_model::cluster::host::{Accelerator, DatastoreFacts, HostFacts, NumaNode, Supply};
 use berth_model::container::{Exit, StopOrder};
-use berth_model::host::{Accelerator, DatastoreFacts, HostFacts, NumaNode, Supply};
 use berth_model::migration::{Copies, MigrationCost, MigrationNumber, MigrationOrder, Progress};
 use berth_model::session::{FromNode, FromScheduler, Schedulers};
 use berth_model::{
-    AssignmentUpdate, Bytes, CellId, Epoch, ExecId, Fact, FoundVm, Generation, Health, Incarnation,
-    MilliCpus, Report, Resources, Timestamp, VmOrder, Want,
+    AssignmentUpdate, Bytes, CellId, Epoch, ExecId, Fact, FoundVm, Generation, Health, HostId,
+    Incarnation, MilliCpus, Report, Resources, Timestamp, VmOrder, Want,
 };
 use expect_test::expect;
 use std::sync::Arc;

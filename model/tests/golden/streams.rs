@@ -3,13 +3,13 @@
 use super::{
     CONTAINER, DATASTORE, ENDPOINT, IMAGE, VOLUME, check, networks, order, process, volumes,
 };
-use berth_model::errand::Errand;
+use berth_model::container::errand::Errand;
 use berth_model::guest::StartFailure;
-use berth_model::image::{ImageConfig, ImageLayer};
-use berth_model::registry::{
+use berth_model::image::registry::{
     Credentials, Distribution, FoundRepository, LayerStep, Platform, PullOrder, PushOrder,
     RegistryTrouble, Repository, SearchOrder, Wanted,
 };
+use berth_model::image::{ImageConfig, ImageLayer};
 use berth_model::stream::{
     BringOrder, ExecRequest, FromNode, ImageRecipe, LoadedImage, OutputFrom, OutputStream, Sample,
     SavedImage, StreamRefusal, StreamRequest, ToNode, VolumeAsk,

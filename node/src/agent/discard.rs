@@ -7,10 +7,10 @@
 
 use super::Agent;
 use crate::assignment_diff::Local;
-use crate::datastore::Datastore;
 use crate::output;
 use actix::{ActorFutureExt as _, AsyncContext as _, Context, WrapFuture as _};
 use berth_model::{ContainerId, DatastoreId, Fact};
+use berth_node_datastore::Datastore;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -134,8 +134,8 @@ impl Agent {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::datastore::DatastoreOptions;
     use berth_model::Epoch;
+    use berth_node_datastore::DatastoreOptions;
 
     const CONTAINER: ContainerId = ContainerId::from_bytes([5; 32]);
 

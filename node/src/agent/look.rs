@@ -4,12 +4,11 @@
 //! started. The container VM's directory is there afterwards, so that output can be waited for.
 
 use super::Agent;
-use crate::datastore::Reached;
-use crate::output;
-use crate::vm::{self, VmSettings};
-use crate::volumes;
+use crate::vm_settings::VmSettings;
+use crate::{output, volumes};
 use actix::{ActorFutureExt as _, AsyncContext as _, Context, WrapFuture as _};
 use berth_model::{ContainerId, DatastoreId, Epoch, RunOrder};
+use berth_node_datastore::Reached;
 use std::io;
 use std::path::Path;
 
@@ -76,7 +75,7 @@ pub fn settings_of(
 fn traces(directory: &Path, epoch: Epoch) -> io::Result<bool> {
     std::fs::create_dir_all(directory)?;
     // What is not there is no trace; what cannot be looked at is no proof of that.
-    Ok(vm::exit_path(directory, epoch).try_exists()?
+    Ok(crate::output::exit_path(directory, epoch).try_exists()?
         || output::log_path(directory, epoch).try_exists()?)
 }
 

@@ -3,11 +3,11 @@
 use super::{Agent, let_go};
 use crate::assignment_diff::Local;
 use crate::assignment_diff::migrations::Stage;
-use crate::clock;
 use crate::mailbox::{Mailbox, Posted};
 use crate::session::Report;
 use actix::{AsyncContext as _, Context, Handler, Message, StreamHandler};
 use berth_model::{ContainerId, Epoch, Exit, Fact};
+use berth_node_base::clock;
 use std::time::Duration;
 
 /// Docker's code for a container that could not be started.

@@ -2,11 +2,12 @@
 
 use super::*;
 use crate::output;
-use crate::stage::{DEADLINE, Machine, Stage, container};
+use crate::stage::{Machine, Stage, container};
 use berth_model::Timestamp;
 use berth_model::assignment::Want;
 use berth_model::container::StopOrder;
 use berth_model::stream::OutputFrom;
+use berth_node_base::testing::DEADLINE;
 
 /// `started 1`, `exited 1 7`, `failed 1 128`, `discarded 1`: first byte of the id, and the code.
 fn show(fact: &Fact) -> String {

@@ -12,12 +12,13 @@
 use super::Agent;
 use crate::assignment_diff::Local;
 use crate::mailbox::Posted;
-use crate::vm::{self, Phase, Presence, VmHandle, VmSettings};
+use crate::vm::{self, Phase, Presence, VmHandle};
+use crate::vm_settings::VmSettings;
 use crate::volumes;
 use actix::{ActorFutureExt as _, AsyncContext as _, Context, Handler, Message, WrapFuture as _};
 use berth_model::container::StopOrder;
-use berth_model::demand::memory_class;
 use berth_model::endpoint::EndpointDefaults;
+use berth_model::placement::demand::memory_class;
 use berth_model::{Bytes, ContainerId, ContainerSpec, DatastoreId, Demand, Epoch, RunOrder};
 use std::path::Path;
 use std::sync::Arc;
@@ -288,10 +289,10 @@ impl Handler<Posted<Visit>> for Agent {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::hypervisor::qemu::clones::{Kind, Uplink};
     use crate::stage::{Machine, Stage, container};
     use berth_model::container::NetworkMode;
     use berth_model::{Fact, MilliCpus};
+    use berth_node_hypervisor::qemu::clones::{Kind, Uplink};
 
     async fn visit(node: &Stage) -> Result<Visitor, NoVisit> {
         let order = node.order("sleep 1000");
@@ -334,7 +335,7 @@ mod tests {
                 tokio::task::yield_now().await;
             }
         };
-        tokio::time::timeout(crate::stage::DEADLINE, asked).await.unwrap();
+        tokio::time::timeout(berth_node_base::testing::DEADLINE, asked).await.unwrap();
         assert!(node.no_fact());
         drop(visitor);
         assert!(matches!(node.fact().await, Fact::VmStarted { epoch: Epoch(1), .. }));

@@ -61,7 +61,7 @@ fn local6(text: &str) -> impl Iterator<Item = Ipv6Addr> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::stage::is_alone;
+    use berth_node_base::testing::is_alone;
     use std::io::Read as _;
     use std::process::{Command, Stdio};
 

@@ -7,9 +7,10 @@
 
 use super::decide::RunId;
 use super::fences;
-use crate::hypervisor::LaunchError;
-use crate::vm::VmSettings;
+use crate::vm_settings::VmSettings;
 use berth_model::HostId;
+use berth_node_base::files::found;
+use berth_node_hypervisor::LaunchError;
 use rustix::fs::{FlockOperation, flock};
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -82,13 +83,4 @@ fn directories(settings: &VmSettings) -> io::Result<BTreeSet<PathBuf>> {
         directories.extend(datastores.map(|datastore| fences::directory(datastore, host)));
     }
     Ok(directories)
-}
-
-/// `None` for what is not there.
-pub(super) fn found<T>(outcome: io::Result<T>) -> io::Result<Option<T>> {
-    match outcome {
-        Ok(found) => Ok(Some(found)),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(error),
-    }
 }

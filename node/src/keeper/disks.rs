@@ -8,8 +8,9 @@
 //!
 //! Promises: a disk is named before the machine writes it; no link is followed, so no datastore is touched.
 
-use super::admission::found;
-use crate::vm::VmSettings;
+use crate::vm_settings::VmSettings;
+use berth_node_base::files::found;
+use berth_node_hypervisor::disk_links::links;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -26,22 +27,6 @@ pub(super) fn is_guarded(run_directory: &Path) -> bool {
     run_directory.join(EXACTLY_ONE).try_exists().unwrap_or(true)
 }
 
-/// The machine is about to write `target` as well as the volume with this serial number.
-pub fn mirror_begins(run_directory: &Path, serial: &str, target: &Path) -> io::Result<()> {
-    let (copy, _) = links(run_directory, serial);
-    found(fs::remove_file(&copy))?;
-    std::os::unix::fs::symlink(target, copy)
-}
-
-/// It goes on with the copy alone, or without it. Where that cannot be said, both disks go on counting.
-pub fn mirror_ends(run_directory: &Path, serial: &str, with_copy: bool) {
-    let (copy, disk) = links(run_directory, serial);
-    let said = if with_copy { fs::rename(&copy, disk) } else { fs::remove_file(&copy) };
-    if let Err(error) = found(said) {
-        tracing::warn!(link = %copy.display(), %error, "the keeper is not told where a volume is");
-    }
-}
-
 /// A path on the datastore of each.
 pub(super) fn of(settings: &VmSettings, run_directory: &Path) -> io::Result<Vec<PathBuf>> {
     let mut paths = vec![settings.directory.clone()];
@@ -52,8 +37,4 @@ pub(super) fn of(settings: &VmSettings, run_directory: &Path) -> io::Result<Vec<
         paths.push(found(fs::read_link(disk))?.unwrap_or_else(|| volume.directory.clone()));
     }
     Ok(paths)
-}
-
-fn links(run_directory: &Path, serial: &str) -> (PathBuf, PathBuf) {
-    (run_directory.join(format!("copy.{serial}")), run_directory.join(format!("disk.{serial}")))
 }

@@ -8,10 +8,10 @@
 //! Promises: a fence appears whole and never changes; it is on the disk when [`write`] answers; one that cannot be
 //! read is an error, never passed over. Blocks for as long as the datastore does.
 
-use crate::datastore::{read_bounded, sync_directory, write_durably};
 use berth_model::HostId;
 use berth_model::availability::FenceNumber;
 use berth_model::availability::witness::Fence;
+use berth_node_base::files::{read_bounded, sync_directory, write_durably};
 use berth_wire::codec;
 use berth_wire::envelope::{self, Format};
 use std::fs;
@@ -39,7 +39,7 @@ pub(super) fn copies(run_directory: &Path) -> PathBuf {
 pub fn write(directory: &Path, fence: &Fence) -> io::Result<()> {
     unless(ErrorKind::AlreadyExists, fs::create_dir(directory))?;
     let path = directory.join(fence.number.to_string());
-    let draft = directory.join(format!("{DRAFT}{}", crate::randomness::word()));
+    let draft = directory.join(format!("{DRAFT}{}", berth_node_base::randomness::word()));
     let linked = write_durably(&draft, &seal(fence)).and_then(|()| fs::hard_link(&draft, &path));
     // The keeper deletes one that is left.
     let _ = fs::remove_file(&draft);

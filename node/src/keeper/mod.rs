@@ -18,8 +18,6 @@ mod admission;
 pub mod decide;
 mod disks;
 pub mod fences;
-pub mod lease;
-mod link;
 mod options;
 mod process;
 mod service;
@@ -28,21 +26,19 @@ pub mod watchdog;
 mod writer;
 
 pub use admission::{Admission, admit, name_host};
-pub use disks::{guard_from_now_on, mirror_begins, mirror_ends};
-pub use link::{Attendant, attend};
+pub use disks::guard_from_now_on;
 pub use options::{Options, Timers};
-pub(crate) use process::is_halted;
 pub use service::{FromKeeper, Status, ToKeeper, Word, socket};
 
-use crate::clock::since_boot_ms;
-use crate::control::{self, ControlError};
-use crate::options::OptionsError;
-use crate::session::KeptFile;
 use berth_model::availability::witness::Fence;
+use berth_node_base::clock::{Millis, since_boot_ms};
+use berth_node_base::control::{self, ControlError};
+use berth_node_base::kept_file::KeptFile;
+use berth_node_base::validation::OptionsError;
 use berth_wire::envelope::Format;
 use decide::{
-    Activity, Decision, Judgement, Keeper, LeaseState, Millis, NodeState, Policy, Renewal, RunId,
-    Step, Turn,
+    Activity, Decision, Judgement, Keeper, LeaseState, NodeState, Policy, Renewal, RunId, Step,
+    Turn,
 };
 use std::collections::BTreeSet;
 use std::io;
@@ -148,7 +144,7 @@ struct Shell {
 
 impl Shell {
     fn start(options: &Options, events: &mpsc::Sender<Event>) -> Result<Shell, KeeperError> {
-        let boot = crate::facts::boot_id().map_err(KeeperError::BootId)?;
+        let boot = berth_node_base::clock::boot_id().map_err(KeeperError::BootId)?;
         let kept = LEASE_SECONDS.load(&options.run_directory).unwrap_or_else(|error| {
             tracing::warn!(%error, "leases last as configured until the node says otherwise");
             None

@@ -1,9 +1,9 @@
 //! What an operator tells a keeper.
 
-use crate::datastore::DatastoreOptions;
-use crate::options::{OptionsError, absolute, word};
 use berth_model::HostId;
 use berth_model::availability::AvailabilityPolicy;
+use berth_node_base::validation::{OptionsError, absolute, word};
+use berth_node_datastore::DatastoreOptions;
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
 

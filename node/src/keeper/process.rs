@@ -6,7 +6,8 @@
 //! kernel's own.
 
 use super::decide::{RunId, Step};
-use crate::hypervisor::qemu::{self, confinement};
+use berth_node_hypervisor::freezer::FREEZER;
+use berth_node_hypervisor::qemu::{self, confinement};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Signal, pidfd_send_signal};
 use std::fs::{self, File};
@@ -14,8 +15,6 @@ use std::io::{self, Write as _};
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-
-const FREEZER: &str = "cgroup.freeze";
 
 #[derive(Debug)]
 pub(super) struct Process {
@@ -28,18 +27,9 @@ pub(super) struct Process {
     is_killed: AtomicBool,
 }
 
-/// Whether the hypervisor of a run is frozen, by whichever keeper.
-pub(crate) fn is_halted(run_directory: &Path, pid: u32) -> bool {
-    let read = |path: PathBuf| fs::read_to_string(path).unwrap_or_default();
-    let mut groups = confinement::group_directories(run_directory).into_iter();
-    let stat = read(format!("/proc/{pid}/stat").into());
-    groups.any(|group| read(group.join(FREEZER)).trim() == "1")
-        || stat.rsplit_once(") ").is_some_and(|(_, rest)| rest.starts_with('T'))
-}
-
 impl Process {
     pub fn find(run_directory: &Path, id: RunId) -> io::Result<Option<Process>> {
-        let name = crate::hypervisor::machine_name(id.container, id.epoch);
+        let name = berth_node_hypervisor::machine_name(id.container, id.epoch);
         let Some((pid, handle)) = qemu::find_process(run_directory, &name)? else {
             return Ok(None);
         };

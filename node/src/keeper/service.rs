@@ -2,9 +2,9 @@
 
 use super::Event;
 use super::decide::Judgement;
-use crate::causes::with_causes;
-use crate::control::{self, ControlError, ControlLink};
 use berth_model::availability::witness::{FencedRun, Standing};
+use berth_node_base::causes::with_causes;
+use berth_node_base::control::{self, ControlError, ControlLink};
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

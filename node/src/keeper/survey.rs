@@ -3,14 +3,15 @@
 //! Promises: no datastore is touched; what is not known counts against a run: one whose settings cannot be read is
 //! exactly-one, and one with a disk at an unknown place has one on every datastore.
 
-use super::admission::{found, is_admitted};
+use super::admission::is_admitted;
 use super::decide::{Activity, Run, RunId, Survey};
 use super::process::Process;
 use super::{Event, KeeperError, Options, disks};
-use crate::clock::since_boot_ms;
-use crate::vm::{self, VmSettings};
+use crate::vm_settings::{self, VmSettings};
 use berth_model::Epoch;
 use berth_model::availability::{Care, Promise};
+use berth_node_base::clock::since_boot_ms;
+use berth_node_base::files::found;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io;
@@ -94,7 +95,7 @@ impl Surveyor {
         let mut known = self.known.remove(&id);
         let process = known.as_mut().and_then(|known| known.process.take());
         let process = process.filter(|process| !process.is_gone());
-        let version = found(fs::metadata(vm::settings_path(&directory)));
+        let version = found(fs::metadata(vm_settings::settings_path(&directory)));
         let version = version.map(|file| file.map(|it| (it.ino(), it.mtime(), it.mtime_nsec())));
         let mut known = match (version, known) {
             (Ok(None), _) if process.is_none() => return None,
@@ -128,7 +129,7 @@ impl Surveyor {
 
     fn read(&self, id: RunId, directory: &Path, version: (u64, i64, i64)) -> Known {
         let RunId { container, epoch } = id;
-        let settings = vm::read_settings(directory).unwrap_or_else(|error| {
+        let settings = vm_settings::read_settings(directory).unwrap_or_else(|error| {
             tracing::error!(%container, %epoch, %error, "a run is taken for exactly-one");
             None
         });

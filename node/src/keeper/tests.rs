@@ -2,18 +2,21 @@
 
 use super::*;
 use crate::agent::ListRuns;
-use crate::control::ControlLink;
-use crate::datastore::{DatastoreOptions, Reached};
+use crate::keeper_link::{Attendant, attend};
 use crate::mailbox::Mailbox;
 use crate::session::Contact;
-use crate::stage::{DEADLINE, Machine, container};
-use crate::vm::{self, VmSettings};
+use crate::stage::{Machine, container};
+use crate::vm_settings::{self, VmSettings};
 use berth_metrics::fencing::FencingMetrics;
 use berth_model::availability::witness::{
     FencedRun, LeaseSeen, Sighting, Standing, Watch, Watched,
 };
 use berth_model::availability::{FenceNumber, Promise};
 use berth_model::{EndpointId, Epoch, Fact, HostId, Incarnation, RunOrder};
+use berth_node_base::control::ControlLink;
+use berth_node_base::testing::DEADLINE;
+use berth_node_datastore::{DatastoreOptions, Reached, lease};
+use berth_node_hypervisor::disk_links::{mirror_begins, mirror_ends};
 use futures_util::FutureExt as _;
 use std::fs;
 use std::path::Path;
@@ -86,7 +89,8 @@ impl Host {
 
     /// Saved, as before a launch.
     fn settings(&self, number: u8, promise: &str) -> VmSettings {
-        let (container, mut spec) = (container(number), vm::scripted("forever"));
+        let (container, mut spec) =
+            (container(number), berth_node_hypervisor::testing::scripted("forever"));
         spec.labels.insert("berth.ha".to_owned(), promise.to_owned());
         let settings = VmSettings {
             container,
@@ -106,7 +110,7 @@ impl Host {
             run_directory: self.options.run_directory.join(format!("{container}/1")),
             volumes: vec![],
         };
-        vm::save_settings(&settings).unwrap();
+        vm_settings::save_settings(&settings).unwrap();
         settings
     }
 
@@ -115,7 +119,7 @@ impl Host {
         let mut command = Command::new("sh");
         command.args(["-c", "read line", &settings.plan().name()]).stdin(Stdio::piped());
         let child = command.spawn().unwrap();
-        let text = format!("{}\n{}", crate::facts::boot_id().unwrap(), child.id());
+        let text = format!("{}\n{}", berth_node_base::clock::boot_id().unwrap(), child.id());
         fs::write(settings.run_directory.join("hypervisor.pid"), text).unwrap();
         Guest(child)
     }
@@ -388,7 +392,7 @@ fn a_run_depends_on_what_it_has_become_and_where_its_volumes_are_now() {
     guard_from_now_on(&settings.run_directory).unwrap();
     assert_eq!(promise(), Promise::ExactlyOne);
     settings.volumes.push(host.machine.volume(7, 1));
-    vm::save_settings(&settings).unwrap();
+    vm_settings::save_settings(&settings).unwrap();
     for path in [host.machine.datastore.path.clone(), "/other".into()] {
         host.options.datastores.push(DatastoreOptions { path, ..DatastoreOptions::default() });
     }

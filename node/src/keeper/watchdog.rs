@@ -5,8 +5,7 @@
 //! [`Watchdog::disarm`] disarms it: a keeper that crashes has to be back within seconds.
 
 use super::KeeperError;
-use super::decide::Millis;
-use crate::clock::since_boot_ms;
+use berth_node_base::clock::{Millis, since_boot_ms};
 use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::os::fd::AsRawFd as _;

@@ -5,13 +5,14 @@
 //! end. Does not: make a directory a datastore; the node does.
 
 use super::decide::Renewal;
-use super::lease::{self, Lease, OBEYED_MAX};
 use super::{Event, KeeperError, Options, fences};
-use crate::causes::with_causes;
-use crate::datastore::locks::OwnLock;
-use crate::datastore::{Datastore, DatastoreOptions, is_full};
 use berth_model::HostId;
 use berth_model::availability::witness::Fence;
+use berth_node_base::causes::with_causes;
+use berth_node_base::files::is_full;
+use berth_node_datastore::lease::{self, Lease, OBEYED_MAX};
+use berth_node_datastore::locks::OwnLock;
+use berth_node_datastore::{Datastore, DatastoreOptions};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{SyncSender, sync_channel};
@@ -44,7 +45,7 @@ pub(super) fn start(
         options: options.clone(),
         host: keeper.host_id,
         boot: boot.to_owned(),
-        counter: crate::randomness::number(),
+        counter: berth_node_base::randomness::number(),
         datastore: None,
         lock: OwnLock::default(),
         copies: fences::copies(&keeper.run_directory).join(&options.name),

@@ -1,10 +1,9 @@
 //! Rules that options are held to, each refusal with the name of the option. Pure.
 
-use super::{
-    BackupStoreOptions, CloneOptions, Closed, HypervisorKind, Options, OptionsError, Settings,
-};
-use berth_model::host::NumaNodes;
+use super::{BackupStoreOptions, CloneOptions, Closed, HypervisorKind, Options, Settings};
+use berth_model::cluster::host::NumaNodes;
 use berth_model::volume::BACKUPS_LABEL;
+use berth_node_base::validation::{OptionsError, absolute, refuse, word};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::{Component, Path};
@@ -249,22 +248,6 @@ impl Options {
     }
 }
 
-fn refuse<T>(option: &'static str, value: &str, rule: &'static str) -> Result<T, OptionsError> {
-    Err(OptionsError::Refused { option, value: value.to_owned(), rule })
-}
-
-/// Names of hosts, clusters and datastores: what fits in a label, a path and a table.
-pub(crate) fn word(option: &'static str, text: &str) -> Result<(), OptionsError> {
-    let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_');
-    let first = text.chars().next().is_some_and(|c| c.is_ascii_alphanumeric());
-    if first && text.len() <= 63 && text.chars().all(allowed) {
-        return Ok(());
-    }
-    let rule =
-        "it is 1 to 63 letters, digits, dots, dashes and underscores, a letter or digit first";
-    refuse(option, text, rule)
-}
-
 /// What placement selects by: names as everywhere, values of any printable text.
 fn labels(option: &'static str, labels: &BTreeMap<String, String>) -> Result<(), OptionsError> {
     for (name, value) in labels {
@@ -280,13 +263,6 @@ fn is_group_path(path: &Path) -> bool {
     let mut parts = path.components();
     parts.next() == Some(Component::RootDir)
         && parts.all(|part| matches!(part, Component::Normal(_)))
-}
-
-pub(crate) fn absolute(option: &'static str, path: &Path) -> Result<(), OptionsError> {
-    if path.is_absolute() {
-        return Ok(());
-    }
-    refuse(option, &path.display().to_string(), "the path is absolute")
 }
 
 fn has_port(address: &str) -> bool {

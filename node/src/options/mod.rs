@@ -10,15 +10,15 @@ mod checks;
 pub mod replicas;
 mod settings;
 
-pub(crate) use checks::{absolute, word};
 pub use settings::{Closed, Settings};
 
-use crate::datastore::DatastoreOptions;
-use crate::hypervisor::Deadlines;
-use crate::hypervisor::qemu::AcceleratorChoice;
-use crate::output::syslog::SyslogOptions;
-use crate::registry::RegistryOptions;
 use berth_model::HostId;
+use berth_node_base::limits::Limits;
+use berth_node_base::syslog::SyslogOptions;
+use berth_node_datastore::DatastoreOptions;
+use berth_node_hypervisor::Deadlines;
+use berth_node_hypervisor::qemu::AcceleratorChoice;
+use berth_node_images::registry::RegistryOptions;
 use berth_wire::tls::TlsFiles;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -294,43 +294,6 @@ impl Default for DeadlineOptions {
             silence_seconds: silence.as_secs(),
         }
     }
-}
-
-/// Bounds on what others make this node do.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, default)]
-pub struct Limits {
-    /// Streams open at once, 1 to 65,536.
-    pub streams: usize,
-    /// Images of archives that are completed at once, and as many of registries beside them, 1 to 64.
-    pub image_loads: usize,
-    /// Size of one archive, and of its content when it is compressed, in MiB.
-    pub archive_mib: u64,
-    /// Output that one run may leave on its datastore, in MiB.
-    pub log_mib: u64,
-    /// For so long images and layers stay that nobody needs any more, 60 to 31,536,000.
-    pub image_grace_seconds: u64,
-}
-
-impl Default for Limits {
-    fn default() -> Self {
-        Self {
-            streams: 1024,
-            image_loads: 2,
-            archive_mib: 64 << 10,
-            log_mib: 1024,
-            image_grace_seconds: 3600,
-        }
-    }
-}
-
-/// An option that cannot be honoured.
-#[derive(Debug, thiserror::Error)]
-pub enum OptionsError {
-    #[error("option `{option}`: {rule}, `{value}` is not")]
-    Refused { option: &'static str, value: String, rule: &'static str },
-    #[error("option `{option}`: {what} `{value}` stands there twice")]
-    Twice { option: &'static str, what: &'static str, value: String },
 }
 
 fn default_qemu() -> PathBuf {

@@ -1,16 +1,17 @@
 //! Options that were checked, in the units and types that the parts of the node take.
 
 use super::{
-    BackupStoreOptions, CloneOptions, DeadlineOptions, GuestEgress, HypervisorKind, Limits,
-    NetworkDriver, Options,
+    BackupStoreOptions, CloneOptions, DeadlineOptions, GuestEgress, HypervisorKind, NetworkDriver,
+    Options,
 };
-use crate::datastore::DatastoreOptions;
-use crate::hypervisor::Deadlines;
-use crate::hypervisor::qemu::AcceleratorChoice;
-use crate::output::syslog::SyslogOptions;
-use crate::registry::RegistryOptions;
-use berth_model::host::NumaNode;
+use berth_model::cluster::host::NumaNode;
 use berth_model::{Bytes, HostId, MilliCpus, Resources, Subnet};
+use berth_node_base::limits::Limits;
+use berth_node_base::syslog::SyslogOptions;
+use berth_node_datastore::{DatastoreOptions, RegistrarOptions};
+use berth_node_hypervisor::Deadlines;
+use berth_node_hypervisor::qemu::AcceleratorChoice;
+use berth_node_images::registry::RegistryOptions;
 use berth_wire::tls::TlsFiles;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -130,5 +131,11 @@ impl DeadlineOptions {
             end: Duration::from_secs(self.end_seconds),
             silence: Duration::from_secs(self.silence_seconds),
         }
+    }
+}
+
+impl<'a> From<&'a Settings> for RegistrarOptions<'a> {
+    fn from(settings: &'a Settings) -> Self {
+        Self { datastores: &settings.datastores, state_directory: &settings.state_directory }
     }
 }

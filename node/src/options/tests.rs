@@ -1,7 +1,7 @@
 //! Which options are taken and which are refused by name.
 
 use super::*;
-use berth_model::host::NumaNode;
+use berth_model::cluster::host::NumaNode;
 use berth_model::{Bytes, MilliCpus, Resources};
 use std::path::Path;
 

@@ -130,7 +130,7 @@ impl Logs {
 /// How long to wait for output up to a time that is still to come.
 fn time_left(request: &LogsRequest) -> Option<Duration> {
     let until = request.until.filter(|_| request.follow)?;
-    Some(Duration::from_millis(until.0.saturating_sub(crate::clock::now().0)))
+    Some(Duration::from_millis(until.0.saturating_sub(berth_node_base::clock::now().0)))
 }
 
 /// Where to begin so that the last `wanted` lines come out: an offset, how many lines to skip from there,

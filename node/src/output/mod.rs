@@ -67,3 +67,8 @@ pub fn is_log(name: &OsStr) -> bool {
 pub(crate) fn last_record(path: &Path) -> std::io::Result<Option<berth_wire::record::Record>> {
     file::LogFile::last_record(path)
 }
+
+/// Where the end of one run is kept.
+pub fn exit_path(directory: &Path, epoch: Epoch) -> PathBuf {
+    directory.join(format!("exit.{epoch}.json"))
+}

@@ -215,7 +215,7 @@ impl Reader {
         }
         let (directory, epoch) = (self.directory.clone(), self.epoch);
         blocking(move || {
-            let ended = crate::vm::exit_path(&directory, epoch).try_exists()?;
+            let ended = crate::output::exit_path(&directory, epoch).try_exists()?;
             Ok(ended || !directory.try_exists()?)
         })
         .await

@@ -10,12 +10,12 @@
 
 use super::file::blocking;
 use super::{Piece, Reader, Readers, log_path};
-use crate::registry::{is_near, is_near_address};
 use berth_model::Epoch;
-use berth_model::log_driver::{Syslog, SyslogFormat, SyslogServer};
+use berth_model::container::log_driver::{Syslog, SyslogFormat, SyslogServer};
 use berth_model::stream::OutputStream;
+use berth_node_base::address::is_near_address;
+use berth_node_base::syslog::{NearServer, url};
 use chrono::{DateTime, FixedOffset, Local, SecondsFormat};
-use serde::{Deserialize, Serialize};
 use std::fs::File;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -34,60 +34,6 @@ const LAST_TRIES: u32 = 30;
 const LINE_MAX: usize = 16 << 10;
 const ERROR: u8 = 3;
 const INFORMATION: u8 = 6;
-
-/// What a node is told of syslog servers.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, default)]
-pub struct SyslogOptions {
-    /// Those of this host, and next to it, that containers may name, as `--log-opt syslog-address` names them:
-    /// `unix:///dev/log`, `udp://127.0.0.1:514`. Others need no mention.
-    pub servers: Vec<String>,
-}
-
-/// A server that is not every tenant's to choose.
-#[derive(Debug, thiserror::Error)]
-#[error(
-    "output cannot go to the syslog server {0}, which is the host's own or next to it; choose another, or \
-     name it in the node's option `syslog.servers`"
-)]
-pub struct NearServer(String);
-
-impl SyslogOptions {
-    /// The first server that makes no sense.
-    pub fn wrong(&self) -> Option<&str> {
-        let makes_sense = |server: &str| match server.split_once("://") {
-            Some(("udp" | "tcp", address)) => address
-                .rsplit_once(':')
-                .is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok()),
-            Some(("unix", path)) => path.starts_with('/'),
-            Some(_) | None => false,
-        };
-        self.servers.iter().map(String::as_str).find(|server| !makes_sense(server))
-    }
-
-    pub fn names(&self, server: &SyslogServer) -> bool {
-        self.servers.contains(&url(server))
-    }
-
-    /// Refuses what is near by its own words. Where another name leads is seen when it is called.
-    pub fn check(&self, server: &SyslogServer) -> Result<(), NearServer> {
-        let near = match server {
-            SyslogServer::Unix(_) => true,
-            SyslogServer::Udp(address) | SyslogServer::Tcp(address) => {
-                is_near(address.rsplit_once(':').map_or(address.as_str(), |(host, _)| host))
-            }
-        };
-        if near && !self.names(server) { Err(NearServer(url(server))) } else { Ok(()) }
-    }
-}
-
-fn url(server: &SyslogServer) -> String {
-    match server {
-        SyslogServer::Udp(address) => format!("udp://{address}"),
-        SyslogServer::Tcp(address) => format!("tcp://{address}"),
-        SyslogServer::Unix(path) => format!("unix://{path}"),
-    }
-}
 
 /// Where it is kept how far the log of one run was sent.
 pub(super) fn place_path(directory: &Path, epoch: Epoch) -> PathBuf {
@@ -218,7 +164,7 @@ impl Halves {
     }
 
     fn rest(self) -> Vec<Line> {
-        let now = crate::clock::now().0.saturating_mul(1_000_000);
+        let now = berth_node_base::clock::now().0.saturating_mul(1_000_000);
         let both =
             [(OutputStream::Stdout, now, self.stdout), (OutputStream::Stderr, now, self.stderr)];
         both.into_iter().filter(|(_, _, line)| !line.is_empty()).collect()
@@ -353,6 +299,7 @@ async fn look_up(address: &str, named: bool) -> io::Result<Vec<SocketAddr>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use berth_node_base::syslog::SyslogOptions;
 
     fn syslog(server: SyslogServer, format: SyslogFormat) -> Syslog {
         Syslog { server, facility: 3, format, tag: "web".to_owned() }

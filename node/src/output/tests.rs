@@ -40,7 +40,7 @@ impl Writer {
     }
 
     fn end(&self) {
-        std::fs::write(crate::vm::exit_path(&self.directory, self.epoch), "{}").unwrap();
+        std::fs::write(crate::output::exit_path(&self.directory, self.epoch), "{}").unwrap();
     }
 }
 

@@ -71,7 +71,7 @@ pub fn forget_runs(directory: &Path, run: Epoch, most: u64) -> io::Result<()> {
         if kept > most || age > RUNS_MAX {
             std::fs::remove_file(&log)?;
             let beside = [
-                crate::vm::exit_path(directory, epoch),
+                crate::output::exit_path(directory, epoch),
                 super::syslog::place_path(directory, epoch),
             ];
             for path in beside {

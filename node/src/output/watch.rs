@@ -30,7 +30,7 @@ impl Watch {
                 | inotify::WatchFlags::DELETE_SELF;
             inotify::add_watch(events, directory, come).is_ok()
         });
-        let events = events.and_then(|events| crate::readiness::register(events).ok());
+        let events = events.and_then(|events| berth_node_base::readiness::register(events).ok());
         Watch { events, watches_file: false }
     }
 

@@ -1,9 +1,9 @@
 //! Why a node cannot run, and what its operator can do about it.
 
 use crate::facts::FactsError;
-use crate::hypervisor::LaunchError;
 use crate::metrics_server::MetricsServerError;
-use crate::options::OptionsError;
+use berth_node_base::validation::OptionsError;
+use berth_node_hypervisor::LaunchError;
 use berth_wire::identity::Identity;
 use berth_wire::tls::TlsError;
 use std::io;

@@ -2,18 +2,18 @@
 
 use super::blocking;
 use crate::facts::FactsError;
-use crate::hypervisor::qemu::clones::{ClonesOptions, Kind, Limits, Uplink};
-use crate::hypervisor::qemu::command_line::UserNetwork;
-use crate::hypervisor::qemu::confinement::{Confiner, Gauges, Groups, GroupsOptions};
-use crate::hypervisor::qemu::{Qemu, QemuOptions};
-use crate::hypervisor::simulated::Simulated;
-use crate::hypervisor::{Hypervisor, LaunchError};
 use crate::options::{CloneOptions, GuestEgress, HypervisorKind, NetworkDriver, Settings};
 use crate::session::Contact;
 use berth_metrics::clones::CloneMetrics;
 use berth_metrics::node::NodeMetrics;
 use berth_model::endpoint::EndpointDefaults;
 use berth_model::{Bytes, Demand};
+use berth_node_hypervisor::qemu::clones::{ClonesOptions, Kind, Limits, Uplink};
+use berth_node_hypervisor::qemu::command_line::UserNetwork;
+use berth_node_hypervisor::qemu::confinement::{Confiner, Gauges, Groups, GroupsOptions};
+use berth_node_hypervisor::qemu::{Qemu, QemuOptions};
+use berth_node_hypervisor::simulated::Simulated;
+use berth_node_hypervisor::{Hypervisor, LaunchError};
 use std::sync::Arc;
 use tokio::sync::watch;
 
@@ -92,7 +92,7 @@ fn clones(settings: &Settings, metrics: CloneMetrics) -> ClonesOptions {
         usual: Some(Kind {
             vcpus: 1,
             memory: usual.memory_class(),
-            cpu_model: berth_model::cpu::AUTO.to_owned(),
+            cpu_model: berth_model::cluster::cpu::AUTO.to_owned(),
             network: Uplink::Switch,
         }),
         metrics,

@@ -10,23 +10,22 @@ mod hypervisor;
 pub use error::NodeError;
 
 use crate::agent::{self, Agent, Introduce, Locate};
-use crate::datastore::{Reached, ReachedReader, Registrar, locks};
 use crate::facts::{FactsError, Gatherer, Guard, Machine};
-use crate::images::{self, Loader};
 use crate::mailbox::Mailbox;
-use crate::metrics_server;
 use crate::networks::Networks;
 use crate::options::{GuestEgress, Options, Settings};
-use crate::registry::Registries;
 use crate::session::{self, Contact, FactsGathered, Session, Testify};
 use crate::volumes::backups::BackupStores;
-use crate::{keeper, standing, streams, usage, vm, witness};
+use crate::{keeper, keeper_link, metrics_server, standing, streams, usage, vm, witness};
 use berth_metrics::clones::CloneMetrics;
 use berth_metrics::node::NodeMetrics;
 use berth_metrics::vm::VmMetrics;
 use berth_metrics::{Registry, certificate};
 use berth_model::HostId;
 use berth_model::session::{FromNode, Schedulers};
+use berth_node_datastore::{Reached, ReachedReader, Registrar, locks};
+use berth_node_images::registry::Registries;
+use berth_node_images::{self as images, Loader};
 use berth_wire::identity::{Identity, Role};
 use berth_wire::tls::Tls;
 use hypervisor::{confiner, expect_machines, hypervisor};
@@ -203,7 +202,7 @@ fn attend_keeper(
     let (is_strong, late) = (watch::Sender::new(false), watch::Sender::default());
     let locks = locks::probe(&settings.datastores, settings.host, &metrics.fencing);
     let guard = Guard { is_strong: is_strong.subscribe(), late: late.subscribe(), locks };
-    actix_rt::spawn(keeper::attend(keeper::Attendant {
+    actix_rt::spawn(keeper_link::attend(keeper_link::Attendant {
         run_directory: settings.run_directory.clone(),
         word,
         is_strong,

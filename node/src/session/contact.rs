@@ -1,10 +1,11 @@
 //! What the session shows those beside it: the witness, and who tells the keeper how this host stands.
 
-use super::{KeptFile, Session, State};
+use super::{Session, State};
 use crate::mailbox::Posted;
 use actix::{Handler, Message};
 use berth_model::availability::witness::Watch;
 use berth_model::session::FromNode;
+use berth_node_base::kept_file::KeptFile;
 use berth_wire::envelope::Format;
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;

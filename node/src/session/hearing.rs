@@ -3,7 +3,7 @@
 use super::obedience::{Verdict, Welcome};
 use super::{HEARTBEAT, Orders, Session, State};
 use actix::Context;
-use berth_model::certificate::by_name;
+use berth_model::auth::certificate::by_name;
 use berth_model::session::{FromNode, FromScheduler, Schedulers};
 use std::sync::Arc;
 

@@ -6,11 +6,11 @@
 
 use super::route::{FIRST_WAIT, LONGEST_WAIT};
 use super::{Heard, Session, What};
-use crate::causes::with_causes;
-use crate::randomness::jitter;
 use actix::Addr;
 use berth_metrics::node::NodeMetrics;
 use berth_model::session::{FromNode, FromScheduler, MESSAGE_MAX, PROTOCOL_MAX, PROTOCOL_MIN};
+use berth_node_base::causes::with_causes;
+use berth_node_base::randomness::jitter;
 use berth_wire::hello::Hello;
 use berth_wire::identity::Role;
 use berth_wire::link::{Link, LinkError, LinkReceiver, LinkSender};
@@ -102,7 +102,7 @@ pub(super) fn hello() -> Hello {
     Hello {
         protocol_min: PROTOCOL_MIN,
         protocol_max: PROTOCOL_MAX,
-        build: crate::BUILD.to_owned(),
+        build: berth_node_base::BUILD.to_owned(),
         features: Vec::new(),
     }
 }

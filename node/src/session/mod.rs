@@ -16,8 +16,8 @@
 //! run (`assignment_diff`) or hold container VMs (the agent).
 
 mod contact;
+mod files;
 mod hearing;
-mod kept_file;
 mod link;
 mod obedience;
 mod orders;
@@ -26,20 +26,20 @@ mod route;
 mod state;
 
 pub use contact::{Contact, TERMS, Terms, Testify};
-pub use kept_file::{FLOOR, KeptFile, SCHEDULERS};
+pub use files::{FLOOR, SCHEDULERS};
 pub use obedience::{Floor, Obedience, Verdict};
 pub use orders::Orders;
 pub use outbox::Outbox;
 
 use crate::mailbox::{Mailbox, Posted};
 use crate::networks::Networks;
-use crate::randomness::jitter;
 use actix::{Actor, Addr, AsyncContext as _, Context, Handler, Message};
 use berth_metrics::node::NodeMetrics;
 use berth_model::Fact;
-use berth_model::certificate::by_name;
-use berth_model::host::HostFacts;
+use berth_model::auth::certificate::by_name;
+use berth_model::cluster::host::HostFacts;
 use berth_model::session::{FromNode, FromScheduler, Schedulers};
+use berth_node_base::randomness::jitter;
 use berth_wire::tls::Tls;
 use orders::Untold;
 use route::{Attempt, Route};

@@ -2,7 +2,7 @@
 
 use super::*;
 use berth_model::assignment::{VmOrder, Want};
-use berth_model::host::{Accelerator, Supply};
+use berth_model::cluster::host::{Accelerator, Supply};
 use berth_model::network::{DirectoryUpdate, PortTarget};
 use berth_model::{
     Assignment, Bytes, CellId, ContainerId, DatastoreId, Epoch, Generation, HostPort, Incarnation,
@@ -33,7 +33,7 @@ fn facts(name: &str) -> HostFacts {
         boot_id: "boot".into(),
         kernel: "kernel".into(),
         hypervisor: "none".into(),
-        build: crate::BUILD.into(),
+        build: berth_node_base::BUILD.into(),
         labels: BTreeMap::new(),
         supply: Supply::default(),
     }

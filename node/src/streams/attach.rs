@@ -9,12 +9,12 @@
 use super::logs::as_output;
 use super::{Close, Surroundings, close, locate, moved, refuse, send};
 use crate::agent::Located;
-use crate::causes::with_causes;
 use crate::output::Reader;
 use crate::vm::VmHandle;
 use berth_model::guest::STDIN_DATA_MAX;
 use berth_model::stream::{DATA_MAX, FromNode, OutputFrom, StreamRefusal, ToNode};
 use berth_model::{ContainerId, Epoch};
+use berth_node_base::causes::with_causes;
 use berth_wire::link::{Link, LinkReceiver, LinkSender};
 use berth_wire::presence::unless_gone;
 use bytes::Bytes;

@@ -10,12 +10,12 @@
 
 use super::images::{blocking, failed};
 use super::{Close, Surroundings, close, hello, reach, refuse, send};
-use crate::causes::with_causes;
-use crate::images::{Form, Incoming, LoadError, SavedFrom, Saving, Shelf};
 use berth_model::stream::{
     BringOrder, FromNode, MESSAGE_MAX, SavedImage, StreamRefusal, StreamRequest, ToNode,
 };
 use berth_model::{HostId, ImageId};
+use berth_node_base::causes::with_causes;
+use berth_node_images::{Form, Incoming, LoadError, SavedFrom, Saving, Shelf};
 use berth_wire::identity::Role;
 use berth_wire::link::{Link, LinkError};
 use std::net::SocketAddr;

@@ -3,10 +3,10 @@
 use super::logs::left;
 use super::{Close, Surroundings, close, locate, refuse, send, send_link};
 use crate::agent::Located;
-use crate::causes::with_causes;
 use crate::vm::{VmError, VmHandle};
 use berth_model::stream::{FromNode, StreamRefusal};
 use berth_model::{ContainerId, Epoch, NetworkId};
+use berth_node_base::causes::with_causes;
 use berth_wire::link::{Link, LinkSender};
 use std::collections::BTreeSet;
 use std::time::Duration;

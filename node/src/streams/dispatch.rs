@@ -6,9 +6,9 @@ use super::{
     images, load, logs, refuse, volumes,
 };
 use crate::agent::Visit;
-use crate::images::Form;
 use crate::output::LogsRequest;
 use berth_model::stream::{FromNode, StreamRefusal, StreamRequest};
+use berth_node_images::Form;
 use berth_wire::link::Link;
 use tokio::sync::Semaphore;
 

@@ -7,13 +7,13 @@
 use super::exec::pump_input;
 use super::{Close, PATIENCE, SEND_TIMEOUT, Surroundings, close, locate, refuse, send};
 use crate::agent::{NoVisit, Visit};
-use crate::causes::with_causes;
 use crate::vm::{Exec, ExecHeard, Phase, VmHandle};
-use berth_model::errand::Errand;
-use berth_model::exec::{FromExec, ToExec};
+use berth_model::container::errand::Errand;
+use berth_model::container::exec::{FromExec, ToExec};
 use berth_model::guest::ExitCause;
 use berth_model::stream::{FromNode, OutputStream, StreamRefusal};
 use berth_model::{ContainerId, Epoch};
+use berth_node_base::causes::with_causes;
 use berth_wire::link::{Link, LinkReceiver, LinkSender};
 use std::time::Duration;
 

@@ -7,12 +7,12 @@
 use super::bring::{self, connect};
 use super::exec::Execs;
 use super::{Open, PATIENCE, Surroundings, refuse, send_link};
-use crate::causes::with_causes;
 use crate::vm::migration::{Conduit, Passage, Side};
 use berth_model::ContainerId;
 use berth_model::handover::{Handover, MACHINE_MODEL, MovedExec};
 use berth_model::migration::{MigrationNumber, MigrationOrder};
 use berth_model::stream::{FromNode, StreamRefusal, StreamRequest};
+use berth_node_base::causes::with_causes;
 use berth_wire::link::Link;
 use std::time::Duration;
 use tokio::time::Instant;

@@ -4,16 +4,18 @@
 //! serves the client finds the right status. Credentials are written nowhere.
 
 use super::{Close, Surroundings, close, reach, refuse, send};
-use crate::causes::with_causes;
-use crate::images::{self, Form, LoadError, SavedFrom, Saving, Shelf, Told, TransferError};
-use crate::registry::{Purpose, RegistryError, distribution};
-use berth_model::registry::{
+use berth_model::image::registry::{
     Credentials, PullOrder, PushOrder, RegistryTrouble, Repository, SearchOrder, Wanted,
 };
 use berth_model::stream::{
     DATA_MAX, FromNode, ImageRecipe, OutputStream, SavedImage, StreamRefusal, ToNode,
 };
 use berth_model::{Bytes, DatastoreId, ImageId};
+use berth_node_base::causes::with_causes;
+use berth_node_images::registry::{Purpose, RegistryError, distribution};
+use berth_node_images::{
+    self as images, Form, LoadError, SavedFrom, Saving, Shelf, Told, TransferError,
+};
 use berth_wire::link::{Link, LinkReceiver, LinkSender};
 use tokio::sync::mpsc;
 

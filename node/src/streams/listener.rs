@@ -3,8 +3,8 @@
 use super::dispatch::{admit, admit_node, kind};
 use super::exec::Execs;
 use super::{PATIENCE, REQUEST_TIMEOUT, Surroundings, handover, hello, refuse};
-use crate::causes::with_causes;
 use berth_model::stream::{FromNode, MESSAGE_MAX, StreamRefusal, StreamRequest, ToNode};
+use berth_node_base::causes::with_causes;
 use berth_wire::identity::{Identity, Role};
 use berth_wire::link::{Link, LinkError};
 use berth_wire::presence::Presence;

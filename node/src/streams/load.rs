@@ -4,10 +4,10 @@
 //! made, also when a later one of the archive fails; a client that leaves stops the work.
 
 use super::{Close, Surroundings, close, reach, refuse, send};
-use crate::causes::with_causes;
-use crate::images::{Incoming, Progress, Shelf};
 use berth_model::stream::{DATA_MAX, FromNode, LoadedImage, StreamRefusal, ToNode};
 use berth_model::{DatastoreId, EndpointId};
+use berth_node_base::causes::with_causes;
+use berth_node_images::{Incoming, Progress, Shelf};
 use berth_wire::link::{Link, LinkReceiver, LinkSender};
 use tokio::sync::mpsc;
 

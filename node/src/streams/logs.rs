@@ -5,11 +5,11 @@
 
 use super::{Close, Surroundings, close, locate, moved, reach, refuse, send};
 use crate::agent::Locate;
-use crate::causes::with_causes;
 use crate::output::{Logs, LogsRequest, Piece};
 use crate::vm::VmHandle;
 use berth_model::stream::{FromNode, StreamRefusal, ToNode};
 use berth_model::{ContainerId, DatastoreId};
+use berth_node_base::causes::with_causes;
 use berth_wire::link::{Link, LinkReceiver, LinkSender};
 use std::time::Duration;
 

@@ -26,23 +26,24 @@ mod images;
 mod listener;
 mod load;
 mod logs;
+pub mod volume_jobs;
 mod volumes;
 
 pub use listener::serve;
 
 use crate::agent::{Locate, Located, Visit};
-use crate::datastore::{Datastore, ReachedReader};
-use crate::hypervisor::Hypervisor;
-use crate::images::Loader;
 use crate::mailbox::Mailbox;
 use crate::vm::VmHandle;
 use crate::vm::migration::Passages;
 use crate::volumes::backups::BackupStores;
 use berth_metrics::IntGauge;
 use berth_metrics::node::NodeMetrics;
-use berth_model::registry::RegistryTrouble;
+use berth_model::image::registry::RegistryTrouble;
 use berth_model::stream::{FromNode, PROTOCOL_MAX, PROTOCOL_MIN, StreamRefusal};
 use berth_model::{ContainerId, DatastoreId, Epoch, HostId};
+use berth_node_datastore::{Datastore, ReachedReader};
+use berth_node_hypervisor::Hypervisor;
+use berth_node_images::Loader;
 use berth_wire::hello::Hello;
 use berth_wire::link::{Link, LinkError, LinkSender};
 use berth_wire::tls::Tls;
@@ -121,7 +122,7 @@ fn hello() -> Hello {
     Hello {
         protocol_min: PROTOCOL_MIN,
         protocol_max: PROTOCOL_MAX,
-        build: crate::BUILD.to_owned(),
+        build: berth_node_base::BUILD.to_owned(),
         features: vec![berth_model::handover::MACHINE_MODEL.to_owned()],
     }
 }

@@ -7,15 +7,17 @@ mod volume_jobs;
 mod volumes;
 
 use super::*;
-use crate::options::{BackupStoreOptions, Limits};
-use crate::registry::tests::Played;
-use crate::stage::{DEADLINE, Machine, Stage, container};
+use crate::options::BackupStoreOptions;
+use crate::stage::{Machine, Stage, container};
 use berth_model::assignment::Want;
-use berth_model::registry::{Credentials, SearchOrder};
+use berth_model::image::registry::{Credentials, SearchOrder};
 use berth_model::stream::{
     ExecRequest, MESSAGE_MAX, OutputFrom, OutputStream, StreamRequest, ToNode,
 };
 use berth_model::{EndpointId, ExecStanding, Fact, HostId};
+use berth_node_base::limits::Limits;
+use berth_node_base::testing::DEADLINE;
+use berth_node_images::registry::testing::Played;
 use berth_wire::identity::{Identity, Role};
 use berth_wire::pki::Authority;
 use tokio::net::TcpListener;
@@ -49,7 +51,7 @@ impl Host {
     async fn of(number: u8, machine: Machine, authority: Arc<Authority>, limit: usize) -> Host {
         let node = machine.node().await;
         let id = HostId::from_bytes([number; 16]);
-        let registries = crate::registry::Registries::new(Default::default());
+        let registries = berth_node_images::registry::Registries::new(Default::default());
         let loader = Loader::new(id, &Limits::default(), registries, node.metrics.clone());
         let schedulers = watch::Sender::new(BTreeSet::from([1]));
         let around = Surroundings {
@@ -351,7 +353,7 @@ async fn load(host: &Host, archive: &[u8]) -> (Vec<FromNode>, FromNode) {
 #[actix_rt::test]
 async fn an_archive_becomes_an_image_on_the_datastore() {
     let host = Host::new().await;
-    let (said, end) = load(&host, &crate::images::sample_archive()).await;
+    let (said, end) = load(&host, &berth_node_images::testing::sample_archive()).await;
     assert_eq!(end, FromNode::End);
     assert!(said.iter().any(|m| matches!(m, FromNode::Progress { .. })), "{said:?}");
     let Some(FromNode::Loaded(image)) = said.last() else {
@@ -364,7 +366,7 @@ async fn an_archive_becomes_an_image_on_the_datastore() {
 #[actix_rt::test]
 async fn a_broken_archive_fails_with_words_for_the_client() {
     let host = Host::new().await;
-    let (_, end) = load(&host, &crate::images::sample_archive()[..3000]).await;
+    let (_, end) = load(&host, &berth_node_images::testing::sample_archive()[..3000]).await;
     let FromNode::Failed(reason) = end else {
         panic!("half an archive is no image: {end:?}");
     };

@@ -3,16 +3,16 @@
 //! answers.
 
 use super::{Close, Surroundings, close, disk_use, reach, refuse, send};
-use crate::datastore::Datastore;
-use crate::hypervisor::qemu;
-use crate::qcow2;
+use crate::streams::volume_jobs::{self, blocking};
+use crate::volumes::job_client::Client;
 use crate::volumes;
-use crate::volumes::work::{self, Client, blocking};
 use berth_model::stream::{DATA_MAX, FromNode, OutputStream, StreamRefusal, ToNode, VolumeAsk};
 use berth_model::{ContainerId, DatastoreId, EndpointId, Epoch, Volume};
-use berth_wire::codec;
+use berth_node_base::qcow2;
+use berth_node_datastore::Datastore;
+use berth_node_hypervisor::{DISK_FILE, qemu};
 use berth_wire::link::{Link, LinkSender};
-use berth_wire::nfs;
+use berth_wire::{codec, nfs};
 use std::convert::Infallible;
 use std::io;
 use std::net::Ipv4Addr;
@@ -34,7 +34,7 @@ pub async fn serve(
         (VolumeAsk::Work { volume, holder }, _) => work(link, around, *volume, holder).await,
         (_, Err(refusal)) => return refuse(link, refusal).await,
         (VolumeAsk::Sizes(ids), Ok(datastore)) => {
-            let disk = |id| datastore.volume(&folder, id).join(volumes::DISK_FILE);
+            let disk = |id| datastore.volume(&folder, id).join(DISK_FILE);
             disk_use::tell(link, ids.into_iter().map(disk).collect()).await;
         }
         (VolumeAsk::Remove { volume, epoch }, Ok(datastore)) => {
@@ -89,7 +89,7 @@ async fn work(
     }
     let (client, mut progress, leave) = Client::new();
     let working = async {
-        let report = work::carry_out(around, volume, holder, &client).await;
+        let report = volume_jobs::carry_out(around, volume, holder, &client).await;
         // So the telling ends, too.
         drop(client);
         report
@@ -129,7 +129,7 @@ async fn find(
     let (on, of) = (datastore.clone(), folder.clone());
     let mut found = blocking(move || volumes::find(&on, &of)).await?;
     for volume in &mut found {
-        let disk = datastore.volume(&folder, volume.id).join(volumes::DISK_FILE);
+        let disk = datastore.volume(&folder, volume.id).join(DISK_FILE);
         let looked_at = disk.clone();
         let header = blocking(move || qcow2::header(&looked_at)).await;
         if !header.is_ok_and(|header| header.has_snapshots) {
@@ -137,7 +137,7 @@ async fn find(
         }
         match qemu::snapshots(&around.image_tool, &disk).await {
             Ok(mut snapshots) => {
-                let left_out = work::keep_known(&mut snapshots);
+                let left_out = volume_jobs::keep_known(&mut snapshots);
                 if left_out > 0 {
                     tracing::warn!(volume = %volume.id, left_out, "some snapshots are left out");
                 }

@@ -9,7 +9,7 @@
 //! there from one who is gone. No clock is compared. What cannot be read or written is no word, and then
 //! the lock alone decides.
 
-use crate::datastore::read_bounded;
+use berth_node_base::files::read_bounded;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -31,7 +31,7 @@ impl Presence {
     pub fn begin(home: &Path) -> Presence {
         // Left by one that died while it waited: who is let in now is so because nothing runs.
         let _ = fs::remove_file(home.join(WANTED));
-        Presence { home: home.to_owned(), word: crate::randomness::word(), beats: 0 }
+        Presence { home: home.to_owned(), word: berth_node_base::randomness::word(), beats: 0 }
     }
 
     /// Says that it is there; answers whether the disk is wanted.

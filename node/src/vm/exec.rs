@@ -8,7 +8,7 @@
 use super::guest_link::{Request, Sure};
 use super::migration::Whereabouts;
 use super::{VmError, VmHandle};
-use berth_model::exec::{FromExec, OUTPUT_WINDOW, ToExec, output_cost};
+use berth_model::container::exec::{FromExec, OUTPUT_WINDOW, ToExec, output_cost};
 use berth_model::guest::{HostToGuest, STDIN_DATA_MAX, STDIN_WINDOW};
 use berth_model::handover::Conversation;
 use berth_model::migration::MigrationNumber;

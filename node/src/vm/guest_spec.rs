@@ -1,7 +1,7 @@
 //! What the agent is told to run, from what was ordered. Pure.
 
-use super::VmSettings;
 use super::leases::Leases;
+use crate::vm_settings::VmSettings;
 use berth_model::container::{ContainerSpec, NetworkMode};
 use berth_model::guest::{
     BASE_SERIAL, DELTA_SERIAL, GuestNetwork, GuestNic, GuestNics, GuestSpec, ProcessSpec, Stdio,

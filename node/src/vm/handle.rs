@@ -4,15 +4,16 @@
 //! to the guest link and wait where it is full. When the last handle is dropped the actor lets go of
 //! a run that has not come to its end: the machine runs on and can be adopted.
 
+use super::VmFacts;
 use super::guest_link::{Request, Stdin};
 use super::migration::{Migration, Whereabouts};
-use super::{VmFacts, VmSettings};
-use crate::hypervisor::{ProcessUsage, RunningVm, VolumeDisk};
 use crate::output::Readers;
+use crate::vm_settings::VmSettings;
 use berth_model::container::StopOrder;
 use berth_model::guest::{HostToGuest, STDIN_DATA_MAX};
 use berth_model::stream::Sample;
 use berth_model::{Attachments, Fact, HealthReport, HostId, Limits, NetworkId, Shares, Timestamp};
+use berth_node_hypervisor::{ProcessUsage, RunningVm, VolumeDisk};
 use bytes::Bytes;
 use std::collections::BTreeSet;
 use std::sync::Arc;

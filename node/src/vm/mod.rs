@@ -41,42 +41,21 @@ mod translation;
 pub use entrance::{BEAT, Presence};
 pub use exec::{Exec, ExecHandle, ExecHeard, ExecStdin};
 pub use handle::{Phase, VmError, VmHandle};
-pub use records::{RecordedExit, exit_path, recorded_exit, saved_settings};
-pub(crate) use records::{read_settings, settings_path};
+pub use records::{RecordedExit, recorded_exit, saved_settings};
 
-use crate::hypervisor::{Hypervisor, LaunchPlan, VolumeDisk};
 use crate::networks::Networks;
+use crate::vm_settings::VmSettings;
 use actor::Unsettled;
 use berth_metrics::vm::VmMetrics;
-use berth_model::{ContainerId, DatastoreId, Epoch, RunOrder};
+use berth_model::DatastoreId;
+use berth_node_hypervisor::Hypervisor;
 use migration::Migration;
-use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
 /// Where facts go, in order. The actor waits where it is full.
 pub type VmFacts = tokio::sync::mpsc::Sender<berth_model::Fact>;
-
-/// One run of a container VM on this host.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct VmSettings {
-    pub container: ContainerId,
-    pub epoch: Epoch,
-    pub order: RunOrder,
-    /// `<datastore>/containers/<id>`.
-    pub directory: PathBuf,
-    /// That of a container VM whose disk is served and whose process is not run; then `directory` is
-    /// this run's own.
-    #[serde(default)]
-    pub visits: Option<PathBuf>,
-    /// The image's base disk, on any datastore that the host reaches.
-    pub base: PathBuf,
-    /// `<run>/<id>/<epoch>`.
-    pub run_directory: PathBuf,
-    #[serde(default)]
-    pub volumes: Vec<VolumeDisk>,
-}
 
 /// Starts it. Must be called on a thread with an actix system.
 pub fn start(
@@ -117,36 +96,5 @@ pub fn receive(
     actor::spawn(settings, hypervisor, networks, facts, metrics, lifecycle::Event::Adopt, ordered)
 }
 
-impl VmSettings {
-    /// What the hypervisor is told.
-    pub fn plan(&self) -> LaunchPlan {
-        let spec = &self.order.spec;
-        // `<datastore>/containers/<id>`: two levels up.
-        let home = self.visits.as_ref().unwrap_or(&self.directory);
-        let datastore = home.parent().and_then(|path| path.parent());
-        LaunchPlan {
-            container: self.container,
-            epoch: self.epoch,
-            vcpus: spec.demand.vcpus(),
-            memory: spec.demand.memory_class(),
-            cpu_model: self.order.cpu_model.clone(),
-            datastore: datastore.unwrap_or(home).to_owned(),
-            base: self.base.clone(),
-            delta: home.join("delta.qcow2"),
-            delta_size: spec.demand.disk,
-            log: crate::output::log_path(&self.directory, self.epoch),
-            run_directory: self.run_directory.clone(),
-            network: spec.network.kind(),
-            numa: self.order.numa.clone(),
-            spec: spec.clone(),
-            volumes: self.volumes.clone(),
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests;
-#[cfg(test)]
-pub(crate) use records::save_settings;
-#[cfg(test)]
-pub(crate) use tests::scripted;

@@ -15,10 +15,10 @@
 //! [`record_exit`] answers; a
 //! file of a newer format is an error.
 
-use super::VmSettings;
 use super::lifecycle::{Kind, Verdict};
 use super::migration::Part;
-use crate::json_file::JsonFormat;
+use crate::output::exit_path;
+use crate::vm_settings::{FORMAT, VmSettings, settings_path};
 use berth_model::guest::ExitStatus;
 use berth_model::handover::Shape;
 use berth_model::{ContainerId, Epoch, Exit, Fact, Timestamp};
@@ -27,8 +27,6 @@ use serde::{Deserialize, Serialize};
 use std::io;
 use std::path::{Path, PathBuf};
 
-const FORMAT: JsonFormat = JsonFormat(2);
-const SETTINGS_FILE: &str = "settings.json";
 const STARTED_FILE: &str = "started.json";
 const MIGRATION_FILE: &str = "migration.json";
 const SHAPE_FILE: &str = "shape.json";
@@ -61,11 +59,6 @@ struct Started {
     started_at: Timestamp,
 }
 
-/// Where the end of one run is kept.
-pub fn exit_path(directory: &Path, epoch: Epoch) -> PathBuf {
-    directory.join(format!("exit.{epoch}.json"))
-}
-
 /// How a run ended, if that was recorded.
 pub async fn recorded_exit(directory: &Path, epoch: Epoch) -> io::Result<Option<RecordedExit>> {
     let path = exit_path(directory, epoch);
@@ -79,7 +72,7 @@ pub async fn saved_settings(run: &Path) -> io::Result<Vec<VmSettings>> {
         let mut found = Vec::new();
         for container in directories(&run)? {
             for epoch in directories(&container)? {
-                let path = epoch.join(SETTINGS_FILE);
+                let path = settings_path(&epoch);
                 match FORMAT.read(&path) {
                     Ok(Some(settings)) => found.push(settings),
                     // A node died before anything was started.
@@ -93,24 +86,6 @@ pub async fn saved_settings(run: &Path) -> io::Result<Vec<VmSettings>> {
         Ok(found)
     })
     .await
-}
-
-pub(crate) fn settings_path(run_directory: &Path) -> PathBuf {
-    run_directory.join(SETTINGS_FILE)
-}
-
-/// Of one run; `None` before they are saved. Blocks.
-pub(crate) fn read_settings(run_directory: &Path) -> io::Result<Option<VmSettings>> {
-    FORMAT.read(&settings_path(run_directory))
-}
-
-pub(crate) fn save_settings(settings: &VmSettings) -> io::Result<()> {
-    std::fs::create_dir_all(&settings.run_directory)?;
-    std::fs::create_dir_all(&settings.directory)?;
-    if let Some(home) = &settings.visits {
-        std::fs::create_dir_all(home)?;
-    }
-    FORMAT.write(&settings.run_directory.join(SETTINGS_FILE), settings, false)
 }
 
 pub(super) fn save_started(run_directory: &Path, started_at: Timestamp) -> io::Result<()> {
@@ -207,7 +182,7 @@ pub(super) fn exit_of(status: &ExitStatus) -> Exit {
 /// Removes a run directory, and the container's directory above it when that was the last.
 pub(super) fn clean(run_directory: &Path) -> io::Result<()> {
     // First, for with half of the rest the next node would take the run for another.
-    let _ = std::fs::remove_file(run_directory.join(SETTINGS_FILE));
+    let _ = std::fs::remove_file(settings_path(run_directory));
     match std::fs::remove_dir_all(run_directory) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         Ok(()) | Err(_) => {}

@@ -5,58 +5,19 @@ mod networks;
 mod output;
 
 use super::*;
-use crate::hypervisor::Deadlines;
-use crate::hypervisor::simulated::Simulated;
 use crate::output::Reader;
 use berth_model::container::{NetworkMode, StopOrder};
 use berth_model::stream::OutputFrom;
 use berth_model::{
-    Bytes, ContainerSpec, DatastoreId, Demand, EndpointId, Fact, Health, HealthCheck, ImageId,
-    MilliCpus,
+    Bytes, ContainerId, ContainerSpec, DatastoreId, EndpointId, Epoch, Fact, Health, HealthCheck,
+    RunOrder,
 };
+use berth_node_hypervisor::Deadlines;
+use berth_node_hypervisor::simulated::Simulated;
+use berth_node_hypervisor::testing::scripted;
 use std::path::Path;
 use std::time::Duration;
 use tokio::sync::mpsc;
-
-/// The spec of a container VM whose simulated guest plays `script`.
-pub(crate) fn scripted(script: &str) -> ContainerSpec {
-    ContainerSpec {
-        image: ImageId::from_bytes([1; 32]),
-        image_reference: "scripted:latest".to_owned(),
-        entrypoint: vec![],
-        command: vec!["sh".to_owned(), "-c".to_owned(), script.to_owned()],
-        environment: vec![],
-        working_directory: String::new(),
-        user: String::new(),
-        hostname: "guest".to_owned(),
-        domain_name: String::new(),
-        tty: false,
-        open_stdin: true,
-        stdin_once: false,
-        stop_signal: 15,
-        stop_timeout_seconds: None,
-        demand: Demand {
-            cpu: MilliCpus(1000),
-            memory: Bytes::mib(64),
-            disk: Bytes::gib(1),
-            ..Demand::default()
-        },
-        network: NetworkMode::None,
-        auto_remove: false,
-        volumes: vec![],
-        exposed_ports: vec![],
-        extra_hosts: vec![],
-        dns: vec![],
-        dns_search: vec![],
-        shm_size: Bytes::mib(64),
-        labels: Default::default(),
-        confinement: None,
-        restart: Default::default(),
-        health: None,
-        log: Default::default(),
-        docker_request: String::new(),
-    }
-}
 
 /// Of a host without a switch.
 fn networks() -> Networks {
@@ -507,7 +468,7 @@ async fn what_is_ordered_of_numa_nodes_and_shares_reaches_the_hypervisor() {
 fn a_full_datastore_is_called_one() {
     let source = std::io::Error::from(std::io::ErrorKind::StorageFull);
     let path = std::path::Path::new("/d/containers/x/delta.qcow2");
-    let error = crate::hypervisor::LaunchError::io("make", path)(source).to_string();
+    let error = berth_node_hypervisor::LaunchError::io("make", path)(source).to_string();
     assert!(error.starts_with("datastore is full: no space left for /d/containers"), "{error}");
 }
 

@@ -2,12 +2,13 @@
 
 use super::handle::Phase;
 use super::lifecycle::{Agent, Left, State};
-use super::{VmSettings, records};
-use crate::hypervisor::{Hypervisor, LaunchError, LaunchPlan, RunningVm};
+use super::records;
+use crate::vm_settings::VmSettings;
 use berth_metrics::vm::VmSample;
 use berth_model::guest::{Standing, StartFailure};
 use berth_model::stream::Sample;
 use berth_model::{Exit, Timestamp};
+use berth_node_hypervisor::{Hypervisor, LaunchError, LaunchPlan, RunningVm};
 use std::sync::Arc;
 
 /// Docker's code for a container that did not start for another reason than its program.

@@ -127,7 +127,7 @@ fn a_disk_is_opened_once_however_often_it_is_mounted() {
         minor: 2,
     };
     remote.volume.place = VolumePlace::Nfs { export, directory: "data".to_owned() };
-    let mut spec = crate::vm::scripted("true");
+    let mut spec = berth_node_hypervisor::testing::scripted("true");
     spec.volumes = [&remote, &second, &read, &first, &read].map(mount).into();
     assert_eq!(disks(&reached, &spec).unwrap(), [first, second]);
     let error = disks(&Reached::new(), &spec).unwrap_err();

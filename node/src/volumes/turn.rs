@@ -7,8 +7,8 @@
 //! more still does, the next one waits for. Does not: keep machines from the disk, which its image lock does.
 //! Blocks on datastores.
 
-use crate::datastore::Datastore;
 use berth_model::VolumeId;
+use berth_node_datastore::Datastore;
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 use std::fs::{self, File};

@@ -8,11 +8,12 @@
 //! host of the migration. A copy is nobody's to adopt until it is the volume. Blocks on datastores.
 
 use super::turn::Turn;
-use super::{DESCRIPTION_FILE, delete, describe_in, disks, make_directory, moving};
-use crate::datastore::{Datastore, Reached, sync_directory};
-use crate::hypervisor::VolumeDisk;
+use super::{DESCRIPTION_FILE, delete, describe_in, disks, make_directory, markers};
 use berth_model::migration::Copies;
 use berth_model::{ContainerSpec, DatastoreId, VolumePlace};
+use berth_node_base::files::sync_directory;
+use berth_node_datastore::{Datastore, Reached};
+use berth_node_hypervisor::VolumeDisk;
 use std::fs;
 use std::io;
 use std::path::Path;
@@ -54,7 +55,7 @@ pub fn has_come(disk: &VolumeDisk) -> io::Result<()> {
 }
 
 /// Whether what lies in `directory` was copied to `home`.
-pub(super) fn has_left(directory: &Path, home: DatastoreId) -> io::Result<bool> {
+pub fn has_left(directory: &Path, home: DatastoreId) -> io::Result<bool> {
     match fs::read_link(directory.join(LEAVING_LINK)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
         named => Ok(named? == Path::new(&home.to_string())),
@@ -79,7 +80,7 @@ impl Twin {
         };
         let turn = Turn::take(&self.datastore, folder, volume.id)?;
         let turn = turn.ok_or_else(|| refused("is being worked on"))?;
-        if moving::is_whole(directory)? {
+        if markers::is_whole(directory)? {
             return Err(refused("holds a volume already; adopt or delete it"));
         }
         delete(self.datastore.throw_away(directory)?)?;

@@ -11,15 +11,14 @@
 //! Promises: a lease has ended only by a reading that began a whole lease after one with the same counter had
 //! come back, and by clocks whose rates differ by 2 %. Time that passes without a reading proves nothing. Pure.
 
-use crate::keeper::decide::Millis;
 use berth_model::availability::FenceNumber;
 use berth_model::availability::witness::{LeaseSeen, Sighting, Standing};
 use berth_model::{DatastoreId, HostId};
+use berth_node_base::clock::Millis;
+use berth_node_datastore::lease::FRESH;
 
 /// By how much this host's clock may be faster than another's.
 const RATE_BOUND_PERCENT: u64 = 2;
-/// What is older says nothing of the present; a reading that takes longer hangs.
-pub const FRESH: Millis = 3_000;
 
 /// What stood in a lease.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -10,16 +10,16 @@
 
 pub mod judge;
 
-use crate::clock::since_boot_ms;
-use crate::datastore::{Datastore, ReachedReader};
-use crate::keeper::decide::Millis;
-use crate::keeper::{fences, lease};
+use crate::keeper::fences;
 use crate::session::Contact;
 use berth_metrics::fencing::FencingMetrics;
 use berth_model::availability::FenceNumber;
 use berth_model::availability::witness::{Fence, LeaseSeen, Sighting, Watched};
 use berth_model::{DatastoreId, HostId};
-use judge::{FRESH, Judge, Reading};
+use berth_node_base::clock::{Millis, since_boot_ms};
+use berth_node_datastore::lease::FRESH;
+use berth_node_datastore::{Datastore, ReachedReader, lease};
+use judge::{Judge, Reading};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::mpsc::{SyncSender, sync_channel};

@@ -3,7 +3,7 @@
 
 use super::*;
 use berth_metrics::clones::CloneMetrics;
-use berth_node::hypervisor::qemu::clones::{Kind, Limits, Uplink};
+use berth_node_hypervisor::qemu::clones::{Kind, Limits, Uplink};
 
 /// One kind, of which two stand ready.
 pub async fn host() -> Host {

@@ -15,19 +15,20 @@ mod open_disks;
 mod volumes;
 
 use berth_metrics::vm::VmMetrics;
+use berth_model::cluster::host::Accelerator;
 use berth_model::container::{NetworkMode, StopOrder};
-use berth_model::host::Accelerator;
 use berth_model::stream::{OutputFrom, OutputStream};
 use berth_model::{
     Bytes, ContainerId, ContainerSpec, DatastoreId, Demand, EndpointId, Epoch, Exit, Fact, HostId,
     ImageId, MilliCpus, RunOrder,
 };
-use berth_node::hypervisor::Hypervisor;
-use berth_node::hypervisor::qemu::confinement::{Confiner, Groups, GroupsOptions};
-use berth_node::hypervisor::qemu::{AcceleratorChoice, Qemu, QemuOptions};
 use berth_node::networks::Networks;
 use berth_node::output::{Logs, LogsRequest, Reader};
-use berth_node::vm::{self, VmFacts, VmHandle, VmSettings};
+use berth_node::vm::{self, VmFacts, VmHandle};
+use berth_node::vm_settings::VmSettings;
+use berth_node_hypervisor::Hypervisor;
+use berth_node_hypervisor::qemu::confinement::{Confiner, Groups, GroupsOptions};
+use berth_node_hypervisor::qemu::{AcceleratorChoice, Qemu, QemuOptions};
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};

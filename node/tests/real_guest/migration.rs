@@ -124,7 +124,7 @@ impl End {
         let over = phase.wait_for(|phase| *phase == vm::Phase::Ended);
         tokio::time::timeout(LIMIT, over).await.expect("it leaves in time").unwrap();
         assert!(!self.settings.run_directory.exists());
-        assert!(!vm::exit_path(&self.settings.directory, Epoch(1)).exists());
+        assert!(!berth_node::output::exit_path(&self.settings.directory, Epoch(1)).exists());
     }
 
     /// Its node is killed.

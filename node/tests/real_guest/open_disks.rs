@@ -3,7 +3,7 @@
 use super::volumes::{mount, run};
 use super::*;
 use berth_model::VolumeState;
-use berth_node::hypervisor::{LaunchError, OpenDisk, PIECE, Shown, VolumeDisk};
+use berth_node_hypervisor::{LaunchError, OpenDisk, PIECE, Shown, VolumeDisk};
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 
 /// Writes one file over again all the time, and another one whenever it is asked to.

@@ -3,7 +3,7 @@
 use super::*;
 use berth_model::volume::{Mount, VolumeMount};
 use berth_model::{Meta, Timestamp, Volume, VolumeId, VolumePlace, VolumeState};
-use berth_node::hypervisor::{LaunchError, VolumeDisk};
+use berth_node_hypervisor::{LaunchError, VolumeDisk};
 
 impl Host {
     /// A new one of 64 MiB.

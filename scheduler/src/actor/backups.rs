@@ -10,10 +10,10 @@ use super::clock;
 use super::reader::Reader;
 use crate::backup;
 use crate::backup::schedule::{self, BackupOptions, Kept};
-use crate::fleet::Fleet;
 use berth_metrics::backup::BackupMetrics;
 use berth_model::{CellId, Timestamp};
 use berth_raft::{Members, ReplicaId};
+use berth_scheduler_core::fleet::Fleet;
 use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::path::Path;
@@ -192,7 +192,7 @@ fn write(directory: &Path, name: &str, pieces: impl Iterator<Item = Vec<u8>>) ->
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fleet::testing::Cell;
+    use berth_scheduler_core::fleet::testing::Cell;
 
     const HOUR: u64 = 3_600_000;
 

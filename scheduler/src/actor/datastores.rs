@@ -1,8 +1,8 @@
 //! Shows what datastores are charged and may be, and which of them an operator should see to.
 
 use super::machine::Published;
-use crate::fleet::Fleet;
 use berth_metrics::scheduler::DatastoreMetrics;
+use berth_scheduler_core::fleet::Fleet;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;

@@ -11,11 +11,6 @@ use super::proposer::decode_answer;
 use super::reader::Reader;
 use super::start::Running;
 use super::watching::Fleets;
-use crate::fleet::{self, Fleet, format};
-use crate::mobility::{self, Advice, DrainStatus, Usage};
-use crate::placement::{self, Ask, Guides};
-use crate::planner::placing::PlaceAnswer;
-use crate::whatif::{self, Question};
 use berth_metrics::scheduler::SchedulerMetrics;
 use berth_model::change::Change;
 use berth_model::command::{Command, CommandBody, Condition, Principal};
@@ -24,6 +19,11 @@ use berth_model::{
     RequestId, Revision, Timestamp,
 };
 use berth_raft::{ProposeError, ReplicaHandle, Urgency};
+use berth_scheduler_core::fleet::{self, Fleet, format};
+use berth_scheduler_core::mobility::{self, Advice, DrainStatus, Usage};
+use berth_scheduler_core::placement::{self, Ask, Guides};
+use berth_scheduler_core::planner::placing::PlaceAnswer;
+use berth_scheduler_core::whatif::{self, Question};
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};

@@ -9,11 +9,11 @@
 
 use super::clock;
 use super::watching::Watchers;
-use crate::fleet::{Fleet, format};
 use berth_metrics::scheduler::SchedulerMetrics;
-use berth_model::certificate::Revocations;
+use berth_model::auth::certificate::Revocations;
 use berth_model::{Timestamp, VmState};
 use berth_raft::{ReplicaId, Role, StateMachine, Status};
+use berth_scheduler_core::fleet::{Fleet, format};
 use berth_wire::codec;
 use berth_wire::planted::{self, Bug};
 use std::sync::Arc;
@@ -238,9 +238,9 @@ fn give_up(reason: String) -> ! {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fleet::testing::Cell;
     use berth_metrics::Registry;
     use berth_model::FeatureLevel;
+    use berth_scheduler_core::fleet::testing::Cell;
     use std::panic::{AssertUnwindSafe, catch_unwind};
 
     #[test]

@@ -6,8 +6,6 @@ use super::clock::{self, Ticker};
 use super::machine::{Published, Reign};
 use super::proposer::{Done, ProposeFailure, Proposer};
 use super::{Changed, EndsTheProcess, changes};
-use crate::fleet::Fleet;
-use crate::planner::{Outcome, Plan, Planner, Share};
 use actix::{
     Actor, ActorContext, ActorFutureExt, AsyncContext, Context, StreamHandler, WrapFuture,
 };
@@ -16,6 +14,8 @@ use berth_model::change::Change;
 use berth_model::command::{CommandBody, Decision, PlaceItem, Planned, Principal};
 use berth_model::{ContainerId, Rejection};
 use berth_raft::ReplicaId;
+use berth_scheduler_core::fleet::Fleet;
+use berth_scheduler_core::planner::{Outcome, Plan, Planner, Share};
 use std::sync::Arc;
 use std::time::Duration;
 

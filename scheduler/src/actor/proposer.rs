@@ -3,12 +3,12 @@
 //! Promises: none goes into the log that a replica of an older release could not read there.
 
 use super::clock;
-use crate::fleet::{Fleet, format};
 use berth_metrics::scheduler::SchedulerMetrics;
 use berth_model::change::{Answer, Change};
 use berth_model::command::{Command, CommandBody, Principal};
 use berth_model::{EndpointId, Rejection, RequestId};
 use berth_raft::{ProposeError, ReplicaHandle, Urgency};
+use berth_scheduler_core::fleet::{Fleet, format};
 use berth_wire::codec;
 use std::sync::Arc;
 use std::time::Duration;

@@ -7,8 +7,8 @@
 use super::clock;
 use super::handle::ReadError;
 use super::machine::Published;
-use crate::fleet::Fleet;
 use berth_raft::ReplicaHandle;
+use berth_scheduler_core::fleet::Fleet;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 

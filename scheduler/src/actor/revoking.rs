@@ -1,6 +1,6 @@
 //! Tells this process whose certificates the cell has revoked: its listeners and links look there.
 
-use berth_model::certificate::{Revocations, by_name};
+use berth_model::auth::certificate::{Revocations, by_name};
 use berth_wire::tls::Tls;
 use std::sync::Arc;
 use tokio::sync::watch;

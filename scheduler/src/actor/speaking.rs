@@ -4,9 +4,9 @@
 
 use super::machine::Published;
 use super::proposer::Proposer;
-use crate::fleet::{Fleet, Speaker};
 use berth_model::command::{CommandBody, Principal};
 use berth_raft::{Members, ReplicaId};
+use berth_scheduler_core::fleet::{Fleet, Speaker};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -74,8 +74,8 @@ fn next(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fleet::testing::*;
     use berth_model::{FeatureLevel, Timestamp};
+    use berth_scheduler_core::fleet::testing::*;
 
     #[test]
     fn each_speaks_for_itself_and_the_leader_forgets_who_left() {

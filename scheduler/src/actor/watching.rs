@@ -3,7 +3,7 @@
 //! Promises: while a [`Watching`] is held, every fleet that is applied is published at once. Does
 //! not: publish; the machine does, and asks here whether somebody would see it.
 
-use crate::fleet::Fleet;
+use berth_scheduler_core::fleet::Fleet;
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};

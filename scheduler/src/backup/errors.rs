@@ -1,6 +1,6 @@
 //! Why a backup cannot be used.
 
-use crate::fleet::format::FormatError;
+use berth_scheduler_core::fleet::format::FormatError;
 use berth_wire::envelope::EnvelopeError;
 
 #[derive(Debug, thiserror::Error)]

@@ -18,8 +18,9 @@ pub mod schedule;
 
 pub use errors::BackupError;
 
-use crate::fleet::{Fleet, format::FormatError};
 use berth_model::{CellId, Incarnation, Timestamp};
+use berth_scheduler_core::fleet::Fleet;
+use berth_scheduler_core::fleet::format::FormatError;
 use berth_wire::codec;
 use berth_wire::envelope::{self, EnvelopeError, Format};
 use serde::{Deserialize, Serialize};
@@ -191,7 +192,7 @@ mod parsers;
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fleet::testing::Cell;
+    use berth_scheduler_core::fleet::testing::Cell;
 
     fn backup(fleet: &Fleet) -> Vec<u8> {
         write(fleet).unwrap().flatten().collect()
@@ -200,7 +201,7 @@ mod tests {
     pub(super) fn cell() -> Cell {
         let mut cell = Cell::shared(2);
         cell.run(1, 1);
-        cell.create(2, 100, crate::fleet::testing::demand());
+        cell.create(2, 100, berth_scheduler_core::fleet::testing::demand());
         cell
     }
 
@@ -235,7 +236,7 @@ mod tests {
     fn chunks_of_other_backups_or_in_another_order_are_refused() {
         let mut cell = cell();
         for n in 3..250 {
-            cell.apply(crate::fleet::testing::new_container(n, big())).unwrap();
+            cell.apply(berth_scheduler_core::fleet::testing::new_container(n, big())).unwrap();
         }
         let mut pieces: Vec<Vec<u8>> = write(&cell.fleet).unwrap().collect();
         assert!(pieces.len() > 4, "{} pieces", pieces.len());
@@ -245,7 +246,9 @@ mod tests {
     }
 
     fn big() -> berth_model::ContainerSpec {
-        let mut spec = crate::fleet::testing::spec(crate::fleet::testing::demand());
+        let mut spec = berth_scheduler_core::fleet::testing::spec(
+            berth_scheduler_core::fleet::testing::demand(),
+        );
         spec.docker_request = "x".repeat(4000);
         spec
     }

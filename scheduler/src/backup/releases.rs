@@ -2,9 +2,9 @@
 //! it leads to. Both are in `releases/` and are never changed. Later releases are in `tests/releases`.
 
 use super::read;
-use crate::fleet::testing::vm_id;
-use crate::fleet::{Fleet, format};
 use berth_model::{Epoch, Incarnation, Timestamp};
+use berth_scheduler_core::fleet::testing::vm_id;
+use berth_scheduler_core::fleet::{Fleet, format};
 use berth_wire::codec;
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -6,11 +6,11 @@
 //! Does not: bring back what was acknowledged after the backup, or what only lost replicas had.
 
 use super::Backup;
-use crate::fleet::Fleet;
-use crate::fleet::format::{self, FormatError};
 use berth_model::{CellId, Incarnation, Timestamp};
 use berth_raft::founding::{self, FoundingError, Standing};
 use berth_raft::{ReplicaId, StateMachine, Status};
+use berth_scheduler_core::fleet::Fleet;
+use berth_scheduler_core::fleet::format::{self, FormatError};
 use std::net::SocketAddr;
 use std::path::Path;
 
@@ -142,8 +142,8 @@ impl StateMachine for Remains {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fleet::testing::Cell;
     use berth_model::FeatureLevel;
+    use berth_scheduler_core::fleet::testing::Cell;
 
     #[test]
     fn what_a_newer_release_has_left_is_refused() {

@@ -11,7 +11,7 @@ use berth_model::{
     Timestamp,
 };
 use berth_scheduler::Fleet;
-use berth_scheduler::fleet::format::{FormatError, decode_command};
+use berth_scheduler_core::fleet::format::{FormatError, decode_command};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 

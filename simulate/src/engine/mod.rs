@@ -18,8 +18,8 @@ use crate::clock;
 use berth_model::command::Principal;
 use berth_model::{Change, Place, PlacementWish, Rejection, RequestId, ReservationId, Timestamp};
 use berth_scheduler::Fleet;
-use berth_scheduler::fleet::format::{COMMAND_MAX, FormatError};
-use berth_scheduler::planner::placing::{
+use berth_scheduler_core::fleet::format::{COMMAND_MAX, FormatError};
+use berth_scheduler_core::planner::placing::{
     Desk, Limits, Now, Outcome, PlaceAnswer, PlaceMode, PlaceTrouble, PlaceWish, Wanted,
 };
 use rand::rngs::StdRng;
@@ -215,7 +215,7 @@ pub fn wanted(wishes: &[Arc<PlacementWish>], source: &mut StdRng) -> Wanted {
 
 /// In the order of the wishes; `None` where there was no place.
 pub fn held(answer: PlaceAnswer) -> Vec<Option<Held>> {
-    let place = |placed: berth_scheduler::planner::placing::Placed| {
+    let place = |placed: berth_scheduler_core::planner::placing::Placed| {
         Some(Held { id: placed.reservation?, place: placed.place })
     };
     answer.items.into_iter().map(|item| item.ok().and_then(place)).collect()

@@ -6,8 +6,9 @@
 use berth_model::availability::Promise;
 use berth_model::availability::witness::{Fence, Sighting, Standing, Watch};
 use berth_model::{Assignment, DatastoreId, Exit, Fact, HostFacts, HostId, Timestamp, Want};
-use berth_node::keeper::decide::{self, Activity, Keeper, Millis, Policy, RunId, Step, Survey};
+use berth_node::keeper::decide::{self, Activity, Keeper, Policy, RunId, Step, Survey};
 use berth_node::witness::judge::{Judge, Reading};
+use berth_node_base::clock::Millis;
 use std::collections::BTreeMap;
 
 /// The one that all hosts share.

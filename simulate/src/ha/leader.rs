@@ -10,12 +10,12 @@ use berth_model::command::{Command, CommandBody, Planned, Principal};
 use berth_model::{
     Change, ClusterPolicy, FeatureLevel, HostId, HostState, Rejection, RequestId, Timestamp,
 };
-use berth_node::keeper::decide::Millis;
-use berth_scheduler::detection::{Detector, QUIET_MS, Step};
-use berth_scheduler::liveness::Liveness;
-use berth_scheduler::mobility::{Mover, Usage};
-use berth_scheduler::planner::{Outcome, Planner};
+use berth_node_base::clock::Millis;
 use berth_scheduler::{Fleet, Options};
+use berth_scheduler_core::detection::{Detector, QUIET_MS, Step};
+use berth_scheduler_core::liveness::Liveness;
+use berth_scheduler_core::mobility::{Mover, Usage};
+use berth_scheduler_core::planner::{Outcome, Planner};
 use std::sync::Arc;
 
 /// The dispatcher's.

@@ -17,8 +17,8 @@ use berth_model::command::{CommandBody, Decision, NewContainer, NewRule, PlaceIt
 use berth_model::container::StopOrder;
 use berth_model::mobility::{Cause, Reason};
 use berth_model::{ContainerId, HostId, Resources, RuleId, VmState};
-use berth_node::keeper::decide::Millis;
-use berth_scheduler::mobility::moves_for;
+use berth_node_base::clock::Millis;
+use berth_scheduler_core::mobility::moves_for;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 

@@ -8,9 +8,9 @@ use crate::{cell, made_up};
 use berth_model::availability::{
     AvailabilityPolicy, BalancingGoal, BalancingMode, FENCES_LABEL, FENCES_WEAK, ShutdownPolicy,
 };
-use berth_model::host::DatastoreFacts;
+use berth_model::cluster::host::DatastoreFacts;
 use berth_model::migration::MIGRATES_LABEL;
-use berth_model::rule::{HostSelector, Term};
+use berth_model::placement::rule::{HostSelector, Term};
 use berth_model::{
     Bytes, ClusterPolicy, ContainerSpec, Demand, HostFacts, MilliCpus, Permille, Resources,
     RestartPolicy, RuleSpec, Scope, Selector, Strength,

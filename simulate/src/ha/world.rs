@@ -12,10 +12,11 @@ use berth_model::command::CommandBody;
 use berth_model::migration::{MigrationCost, MigrationNumber};
 use berth_model::mobility::{Manner, Migration};
 use berth_model::{ContainerId, ContainerVm, Fact, HostId, Resources, Timestamp, VmState};
-use berth_node::keeper::decide::{Millis, RunId};
+use berth_node::keeper::decide::RunId;
+use berth_node_base::clock::Millis;
 use berth_scheduler::Fleet;
-use berth_scheduler::assignment::assignment_for;
-use berth_scheduler::detection::watch_for;
+use berth_scheduler_core::assignment::assignment_for;
+use berth_scheduler_core::detection::watch_for;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 

@@ -5,15 +5,14 @@
 
 use crate::cell::ENDPOINT;
 use crate::checks::{fill_percent, none_of, over_capacity};
-use crate::clock;
 use crate::engine::{Commits, Engine, EngineError, Held, Spent};
-use crate::memory;
 use crate::mix::{Mix, Workload};
 use crate::sheet::Sheet;
 use crate::watch::Watch;
+use crate::{clock, memory};
 use berth_model::{HostId, PlacementWish, ReservationId, RuleSpec};
 use berth_scheduler::Fleet;
-use berth_scheduler::placement::{Ask, Guides, scan};
+use berth_scheduler_core::placement::{Ask, Guides, scan};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use std::collections::BTreeMap;

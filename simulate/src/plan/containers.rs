@@ -15,7 +15,7 @@ use crate::sheet::Sheet;
 use berth_model::command::{CommandBody, Decision, Planned};
 use berth_model::report::Fact;
 use berth_model::{Change, ContainerId, Epoch, HostId, Strategy, Timestamp, VmState};
-use berth_scheduler::planner::{Outcome, Planner};
+use berth_scheduler_core::planner::{Outcome, Planner};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use std::collections::BTreeMap;

@@ -17,7 +17,7 @@ use crate::sheet::Sheet;
 use berth_model::change::Answer;
 use berth_model::{PlacementWish, ReservationId};
 use berth_scheduler::Fleet;
-use berth_scheduler::planner::placing::{Desk, Outcome, PlaceAnswer, PlaceTrouble};
+use berth_scheduler_core::planner::placing::{Desk, Outcome, PlaceAnswer, PlaceTrouble};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use std::sync::Arc;

@@ -13,8 +13,9 @@ use crate::mix::Workload;
 use crate::sheet::Sheet;
 use crate::trace::Trace;
 use berth_model::{Host, Permille, ReservationId, Resources, Strategy};
-use berth_scheduler::placement::{Ask, Guides, scan};
-use berth_scheduler::{Fleet, packing};
+use berth_scheduler::Fleet;
+use berth_scheduler_core::placement::{Ask, Guides, scan};
+use berth_scheduler_solvers::packing;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 

@@ -14,7 +14,7 @@ use crate::mix::{Mix, sized};
 use crate::sheet::Sheet;
 use crate::trace::azure::{Azure, Event};
 use berth_model::{ReservationId, Resources, Strategy};
-use berth_scheduler::packing;
+use berth_scheduler_solvers::packing;
 use std::time::Duration;
 
 const CASE: &str = "replay";

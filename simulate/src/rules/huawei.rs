@@ -10,12 +10,12 @@ use crate::checks::{none_of, over_capacity};
 use crate::engine::{Commits, Engine, EngineError, Held};
 use crate::sheet::Sheet;
 use crate::trace::huawei::{Grouped, Huawei, RACK, Request};
-use berth_model::rule::Term;
+use berth_model::placement::rule::Term;
 use berth_model::{
     Demand, Host, HostId, PlacementWish, RuleKind, RuleSpec, Scope, Selector, Strategy, Strength,
 };
 use berth_scheduler::Fleet;
-use berth_scheduler::placement::{Ask, Guides, scan};
+use berth_scheduler_core::placement::{Ask, Guides, scan};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 

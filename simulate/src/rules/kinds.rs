@@ -4,7 +4,7 @@
 //! are the same whatever the rule, so that requests of every case are equally large.
 
 use crate::made_up::{FAST, FLASH, RACK};
-use berth_model::rule::{DatastoreSelector, HostSelector, Term};
+use berth_model::placement::rule::{DatastoreSelector, HostSelector, Term};
 use berth_model::{RuleKind, RuleSpec, Scope, Selector, Strength};
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -14,13 +14,15 @@ use super::time::{MILLISECOND, Micros, SECOND};
 use super::wishes::{Made, Wish};
 use super::witness::Witness;
 use crate::cell::ENDPOINT;
-use berth_model::certificate::{Certificate, Holder};
+use berth_model::auth::certificate::{Certificate, Holder};
 use berth_model::command::{Command, CommandBody, Principal};
 use berth_model::{EndpointId, IdempotencyKey, RequestId, Subject, Timestamp};
 use berth_raft::stepped::Answer;
 use berth_raft::{Applied, ProposeError, ReadError, Urgency};
-use berth_scheduler::fleet::format;
-use berth_scheduler::planner::placing::{PlaceAnswer, PlaceMode, PlaceTrouble, PlaceWish, Wanted};
+use berth_scheduler_core::fleet::format;
+use berth_scheduler_core::planner::placing::{
+    PlaceAnswer, PlaceMode, PlaceTrouble, PlaceWish, Wanted,
+};
 use std::sync::Arc;
 use std::time::Duration;
 

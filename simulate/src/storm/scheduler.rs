@@ -17,11 +17,11 @@ use berth_raft::{Options, ProposeError, StartError, Urgency};
 use berth_scheduler::Fleet;
 use berth_scheduler::actor::machine::{Published, Reign, SchedulerMachine};
 use berth_scheduler::actor::watching::Watching;
-use berth_scheduler::fleet::format;
-use berth_scheduler::planner::placing::{
+use berth_scheduler_core::fleet::format;
+use berth_scheduler_core::planner::placing::{
     Desk, ExplainTask, Limits, Now, Outcome as DeskOutcome, PlaceAnswer, PlaceTrouble,
 };
-use berth_scheduler::planner::{Outcome, Planner, Share};
+use berth_scheduler_core::planner::{Outcome, Planner, Share};
 use std::sync::Arc;
 use std::time::Duration;
 

@@ -7,8 +7,8 @@ use berth_model::command::CommandBody;
 use berth_model::session::{FromNode, FromScheduler};
 use berth_model::{Assignment, HostFacts, HostId, HostState, Report, Timestamp};
 use berth_scheduler::Fleet;
-use berth_scheduler::assignment::assignment_for;
-use berth_scheduler::liveness::Liveness;
+use berth_scheduler_core::assignment::assignment_for;
+use berth_scheduler_core::liveness::Liveness;
 use berth_wire::codec;
 use std::collections::{BTreeMap, VecDeque};
 

@@ -4,15 +4,15 @@
 
 use super::register::{REGISTER, REGISTER_NAME};
 use crate::cell::{CLUSTER, ENDPOINT, ENDPOINT_NAME, facts, host_id};
+use berth_model::cluster::host::DatastoreFacts;
 use berth_model::command::{
     Bootstrap, CommandBody, NewContainer, NewImage, NewNetwork, NewRule, NewVolume,
 };
 use berth_model::container::{ContainerSpec, NetworkMode};
 use berth_model::endpoint::EndpointDefaults;
-use berth_model::host::DatastoreFacts;
 use berth_model::image::ImageConfig;
 use berth_model::network::{ADDRESSES_LABEL, MTU, NETWORKS_LABEL, Outer, SWITCH_LABEL};
-use berth_model::rule::{HostSelector, Term};
+use berth_model::placement::rule::{HostSelector, Term};
 use berth_model::volume::{DEFAULT_STORE, KNOWN, Mount, StorePlace, VOLUMES_LABEL};
 use berth_model::{
     Bytes, CellId, ClusterId, ClusterPolicy, ContainerId, DatastoreId, Demand, FeatureLevel,

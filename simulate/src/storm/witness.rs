@@ -11,7 +11,7 @@ use berth_model::{Command, Event, RequestId};
 use berth_raft::{Members, StateMachine, Status};
 use berth_scheduler::Fleet;
 use berth_scheduler::actor::machine::SchedulerMachine;
-use berth_scheduler::fleet::format;
+use berth_scheduler_core::fleet::format;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 

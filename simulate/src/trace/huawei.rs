@@ -12,7 +12,7 @@ use super::TraceError;
 use super::azure::demand;
 use super::columns::{Row, Table};
 use crate::cell;
-use berth_model::host::NumaNode;
+use berth_model::cluster::host::NumaNode;
 use berth_model::{Bytes, Demand, HostFacts, MilliCpus, Resources, Supply};
 use std::collections::BTreeMap;
 use std::path::Path;

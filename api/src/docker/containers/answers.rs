@@ -3,7 +3,7 @@
 //! Promises: a guest is not trusted. However little its answer takes on the way, what it becomes here
 //! is bounded: so many bytes, and so many entries.
 
-use berth_model::errand::{FileChange, PathInfo, ProcessInfo};
+use berth_model::container::errand::{FileChange, PathInfo, ProcessInfo};
 use berth_wire::codec::{self, CodecError};
 use serde::de::{DeserializeOwned, Error as _, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer};

@@ -12,17 +12,15 @@
 //! at once where it has no stdin.
 
 use super::awaited_run::{self, AwaitedRun, Present};
-use super::following;
 use super::hijack::{AtEof, Left, Stdin, feed, gone, hijack};
-use super::logs;
 use super::output::{ClientGone, Output, Wishes};
-use super::websocket;
+use super::{following, logs, websocket};
 use crate::docker::answer::{self, Answer, BodySender};
 use crate::docker::call::Call;
 use crate::docker::error::DockerError;
 use crate::docker::takeover;
-use crate::docker::translate::detach::DetachKeys;
 use crate::streams::StreamError;
+use crate::translate::container::detach::DetachKeys;
 use berth_model::stream::{OutputFrom, StreamRequest};
 use berth_model::{ContainerVm, Deed, Epoch};
 use hyper::body::Body as _;

@@ -4,7 +4,7 @@ use super::signal::{carry_out, running_on};
 use crate::docker::answer::{self, Answer};
 use crate::docker::call::Call;
 use crate::docker::error::DockerError;
-use crate::docker::translate::name;
+use crate::translate::name;
 use berth_model::Rejection;
 use berth_model::command::CommandBody;
 use berth_model::stream::StreamRequest;

@@ -11,7 +11,7 @@ use crate::docker::answer::{self, Answer, BodySender};
 use crate::docker::call::Call;
 use crate::streams::{NodeStream, Piece, StreamError};
 use berth_model::ContainerVm;
-use berth_model::errand::Errand;
+use berth_model::container::errand::Errand;
 use berth_model::stream::StreamRequest;
 use bytes::Bytes;
 use sha2::{Digest as _, Sha256};

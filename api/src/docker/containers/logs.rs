@@ -5,9 +5,9 @@ use super::output::{ClientGone, Output, Wishes};
 use crate::docker::answer::{self, Answer};
 use crate::docker::call::Call;
 use crate::docker::error::DockerError;
-use crate::docker::translate::time;
 use crate::listener::stopped;
 use crate::outcome;
+use crate::translate::time;
 use berth_model::stream::StreamRequest;
 use berth_model::{
     ContainerVm, DatastoreId, Epoch, Host, HostState, LogDriver, Timestamp, VmState,

@@ -1,9 +1,10 @@
 //! Output of a container on its way from a node to a client: selected, framed, perhaps stamped.
 
 use crate::docker::answer::BodySender;
-use crate::docker::translate::frame::{self, Channel, LineFrames, LineTimes};
-use crate::docker::translate::{exec, time};
 use crate::streams::{Piece, StreamError, StreamReceiver};
+use crate::translate::container::exec;
+use crate::translate::container::frame::{self, Channel, LineFrames, LineTimes};
+use crate::translate::time;
 use berth_model::stream::OutputStream;
 use bytes::Bytes;
 use std::io;

@@ -3,10 +3,9 @@
 use crate::clock;
 use crate::docker::answer::{self, Answer};
 use crate::docker::call::Call;
-use crate::docker::disk_use;
 use crate::docker::error::DockerError;
-use crate::docker::telling;
-use crate::docker::translate::filter::Filters;
+use crate::docker::{disk_use, telling};
+use crate::translate::filter::Filters;
 use berth_model::command::CommandBody;
 use berth_model::{Bytes, ContainerVm, VmState};
 use berth_scheduler::SubmitError;

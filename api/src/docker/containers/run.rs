@@ -3,9 +3,9 @@
 use crate::docker::answer::{self, Answer};
 use crate::docker::call::{Call, View};
 use crate::docker::error::DockerError;
-use crate::docker::translate::{container, signal};
 use crate::docker::volumes::{self, place};
 use crate::outcome::{self, Started};
+use crate::translate::container::{self, signal};
 use berth_model::command::CommandBody;
 use berth_model::container::StopOrder;
 use berth_model::stream::StreamRequest;

@@ -4,7 +4,7 @@ use super::run;
 use crate::docker::answer::{self, Answer};
 use crate::docker::call::{Call, View};
 use crate::docker::error::DockerError;
-use crate::docker::translate::signal;
+use crate::translate::container::signal;
 use berth_model::command::CommandBody;
 use berth_model::container::StopOrder;
 use berth_model::stream::{StreamRefusal, StreamRequest};

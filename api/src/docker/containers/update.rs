@@ -4,7 +4,7 @@ use crate::docker::answer::{self, Answer};
 use crate::docker::call::Call;
 use crate::docker::error::DockerError;
 use crate::docker::fields;
-use crate::docker::translate::update;
+use crate::translate::container::update;
 use berth_model::FeatureLevel;
 use berth_model::command::CommandBody;
 use hyper::StatusCode;

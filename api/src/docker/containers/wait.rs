@@ -95,8 +95,8 @@ fn told(end: &End) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::docker::translate::container::tests::{exited, running, vm};
-    use crate::docker::translate::spec::Wanted;
+    use crate::translate::container::spec::Wanted;
+    use crate::translate::container::tests::{exited, running, vm};
     use berth_model::{Epoch, VmState};
 
     #[test]

@@ -198,7 +198,7 @@ fn fields_that_docker_engine_ignores_on_linux_are_kept_for_inspect() {
 
 #[test]
 fn what_the_stock_client_sends_for_nothing_asked_passes() {
-    for body in super::super::translate::fixtures::CLI_28_BODIES {
+    for body in crate::translate::fixtures::CLI_28_BODIES {
         let body: Value = serde_json::from_str(body).expect("a fixture is JSON");
         check_container_create(body).expect("the stock client's defaults pass");
     }

@@ -1,13 +1,14 @@
 //! `docker load`: an archive to a node that reaches the image store.
 
 use super::story::{self, Lines, Story};
-use super::{Committer, collect, host_on, image_store, written};
+use super::{Committer, host_on, image_store, written};
+use crate::controllers::image_gc;
 use crate::docker::answer::Answer;
 use crate::docker::call::Call;
 use crate::docker::error::DockerError;
-use crate::docker::translate::{platform, transfer};
 use crate::docker::upload::Upload;
 use crate::streams::{NodeStream, Piece, StreamError, StreamReceiver, StreamSender};
+use crate::translate::image::{platform, transfer};
 use berth_model::stream::StreamRequest;
 use berth_model::{DatastoreId, Deed};
 use http_body_util::BodyExt as _;
@@ -98,7 +99,7 @@ impl Load {
                 }
             };
             if let Err(StreamError::Failed(reason)) = &piece {
-                collect::heed(&self.committer.docker, reason);
+                image_gc::heed(&self.committer.docker.controllers, reason);
             }
             match piece? {
                 Some(Piece::Progress { .. }) if self.quiet => {}

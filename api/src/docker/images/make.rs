@@ -1,21 +1,22 @@
 //! `docker import` and `docker commit`: images that are made here, of one more layer. A node that has
 //! the layers below takes the new one in; it comes from the client, or from the guest of a container VM.
 
-use super::{Committer, collect, datastore_of, host_on, image_store, made, written};
+use super::{Committer, datastore_of, host_on, image_store, made, written};
 use crate::clock;
+use crate::controllers::image_gc;
 use crate::docker::answer::{self, Answer};
 use crate::docker::call::Call;
 use crate::docker::containers::errand;
 use crate::docker::error::DockerError;
 use crate::docker::fields;
-use crate::docker::translate::making::{self, Words};
-use crate::docker::translate::platform;
-use crate::docker::translate::reference::{self, Reference};
-use crate::docker::translate::request::CreateRequest;
-use crate::docker::translate::{container, transfer};
 use crate::docker::upload::unreadable;
 use crate::streams::{Piece, StreamError, StreamReceiver, StreamSender};
-use berth_model::errand::Errand;
+use crate::translate::container;
+use crate::translate::container::request::CreateRequest;
+use crate::translate::image::making::{self, Words};
+use crate::translate::image::reference::{self, Reference};
+use crate::translate::image::{platform, transfer};
+use berth_model::container::errand::Errand;
 use berth_model::stream::{ImageRecipe, LoadedImage, StreamRequest};
 use berth_model::{Deed, Host, VmState};
 use bytes::Bytes;
@@ -174,7 +175,7 @@ async fn make(
                     return made.ok_or_else(|| DockerError::internal("the node made no image"));
                 }
                 Err(StreamError::Failed(text)) => {
-                    collect::heed(&committer.docker, &text);
+                    image_gc::heed(&committer.docker.controllers, &text);
                     return Err(DockerError::bad(text));
                 }
                 Err(error) => return Err(error.into()),

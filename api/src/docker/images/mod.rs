@@ -8,7 +8,6 @@
 //! Promises: an endpoint sees its own images alone, though their bytes are shared; nothing is recorded
 //! before a node has said that it is whole.
 
-pub mod collect;
 pub mod load;
 pub mod make;
 pub mod pull;
@@ -21,17 +20,17 @@ mod story;
 use super::answer::{self, Answer};
 use super::call::{Call, View};
 use super::error::DockerError;
-use super::translate::filter::Filters;
-use super::translate::{image, platform};
 use crate::access::Caller;
 use crate::clock;
+use crate::controllers::{host_that, is_in_service};
+use crate::translate::filter::Filters;
+use crate::translate::image::{self, platform};
 use berth_model::command::{CommandBody, NewImage};
 use berth_model::stream::LoadedImage;
-use berth_model::{DatastoreId, Deed, EndpointId, Host, HostState, ImageId, Named, Told};
+use berth_model::{DatastoreId, Deed, EndpointId, Host, ImageId, Named, Told};
 use berth_scheduler::Fleet;
 use hyper::StatusCode;
 use serde_json::{Value, json};
-use sha2::{Digest as _, Sha256};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -101,10 +100,6 @@ pub async fn history(call: &Call) -> Result<Answer, DockerError> {
     Ok(answer::json(StatusCode::OK, &image::history(found)))
 }
 
-fn is_connected(host: &Host) -> bool {
-    matches!(host.state, HostState::Connected { .. }) && !host.maintenance
-}
-
 /// One of the connected hosts that reach a datastore. The same `purpose` finds the same host as long as
 /// there are the same, so that work on one thing meets there.
 fn host_on<'a>(
@@ -118,21 +113,6 @@ fn host_on<'a>(
     })
 }
 
-/// The same of the connected hosts that fit.
-fn host_that<'a>(
-    fleet: &'a Fleet,
-    purpose: &str,
-    fits: impl Fn(&Host) -> bool,
-) -> Option<&'a Host> {
-    let draw = |host: &&Host| -> [u8; 32] {
-        let mut hash = Sha256::new();
-        hash.update(host.id.as_bytes());
-        hash.update(purpose);
-        hash.finalize().into()
-    };
-    fleet.hosts().filter(|host| is_connected(host) && fits(host)).max_by_key(draw)
-}
-
 /// Where images of an endpoint enter: its image store, else the datastore that most connected
 /// hosts reach and do not find slow.
 fn image_store(view: &View) -> Result<DatastoreId, DockerError> {
@@ -141,7 +121,7 @@ fn image_store(view: &View) -> Result<DatastoreId, DockerError> {
     let reach = |id: DatastoreId| {
         let hosts = fleet.datastore(id).into_iter().flat_map(|found| found.hosts.iter());
         let hosts = hosts.filter_map(|id| fleet.host(*id));
-        hosts.filter(|host| is_connected(host) && fleet.makes_disks(host, id)).count()
+        hosts.filter(|host| is_in_service(host) && fleet.makes_disks(host, id)).count()
     };
     let most = || fleet.datastores().max_by_key(|d| (reach(d.id), std::cmp::Reverse(d.id)));
     store.or_else(|| most().map(|datastore| datastore.id)).ok_or_else(|| {
@@ -152,7 +132,7 @@ fn image_store(view: &View) -> Result<DatastoreId, DockerError> {
 /// One datastore of an image that a connected host reaches.
 fn datastore_of(fleet: &Fleet, image: &berth_model::Image) -> Result<DatastoreId, DockerError> {
     let reached = |id: &&DatastoreId| {
-        fleet.hosts().any(|host| is_connected(host) && host.facts.datastores.contains_key(*id))
+        fleet.hosts().any(|host| is_in_service(host) && host.facts.datastores.contains_key(*id))
     };
     image.datastores.iter().find(reached).copied().ok_or_else(|| {
         DockerError::unavailable(format!("no connected host reaches image {}", image.id.short()))

@@ -1,15 +1,16 @@
 //! `docker pull`: a node that reaches the image store fetches the image.
 
 use super::story::{self, Lines, Story};
-use super::{Committer, collect, host_on, image_store, make, registry};
+use super::{Committer, host_on, image_store, make, registry};
+use crate::controllers::image_gc;
 use crate::docker::answer::Answer;
 use crate::docker::call::Call;
 use crate::docker::error::DockerError;
-use crate::docker::translate::platform;
-use crate::docker::translate::reference::{self, Reference};
-use crate::docker::translate::transfer::{self, Way};
 use crate::streams::{Piece, StreamError, StreamReceiver, StreamSender};
-use berth_model::registry::{PullOrder, Wanted};
+use crate::translate::image::platform;
+use crate::translate::image::reference::{self, Reference};
+use crate::translate::image::transfer::{self, Way};
+use berth_model::image::registry::{PullOrder, Wanted};
 use berth_model::stream::{LoadedImage, StreamRequest};
 use berth_model::{DatastoreId, Deed, Host, ImageId, image};
 use std::collections::BTreeMap;
@@ -44,7 +45,7 @@ async fn pull(call: Call) -> Result<Answer, DockerError> {
         .fleet
         .images_of(view.endpoint)
         .flat_map(|image| image.references.iter().map(|reference| (reference.clone(), image.id)))
-        .filter(|(reference, _)| crate::docker::translate::removal::name_of(reference) == name)
+        .filter(|(reference, _)| crate::translate::container::removal::name_of(reference) == name)
         .collect();
     let shown = match &wanted {
         Wanted::Tag(tag) => format!("{name}:{tag}"),
@@ -117,7 +118,7 @@ impl Story for Pull {
     async fn next(&mut self) -> Result<Lines, DockerError> {
         loop {
             let piece = match self.receiver.next().await {
-                Err(StreamError::Failed(reason)) if collect::is_full(&reason) => {
+                Err(StreamError::Failed(reason)) if image_gc::is_full(&reason) => {
                     self.try_again(reason).await?;
                     continue;
                 }
@@ -148,7 +149,7 @@ impl Pull {
         };
         tracing::info!(reason, "room is made for an image that is pulled");
         let docker = &self.committer.docker;
-        collect::make_room(docker, self.datastore).await;
+        image_gc::make_room(&docker.controllers, self.datastore).await;
         let request = StreamRequest::PullImages(Box::new(order));
         (self._open, self.receiver) = docker.streams.open(&host, request).await?.split();
         Ok(())

@@ -5,10 +5,10 @@ use crate::clock;
 use crate::docker::answer::{self, Answer};
 use crate::docker::call::{Call, View};
 use crate::docker::error::DockerError;
-use crate::docker::translate::filter::Filters;
-use crate::docker::translate::reference::{self, Reference};
-use crate::docker::translate::removal::{self, Around, Conflict, Removal};
-use crate::docker::translate::{image as show, platform};
+use crate::translate::container::removal::{self, Around, Conflict, Removal};
+use crate::translate::filter::Filters;
+use crate::translate::image::reference::{self, Reference};
+use crate::translate::image::{self as show, platform};
 use berth_model::command::{CommandBody, RemovedImage};
 use berth_model::{Bytes, Deed, Image, ImageId};
 use hyper::StatusCode;
@@ -134,7 +134,7 @@ async fn carry_out(
     }
     if whole {
         committer.tell(written(id), written(id), Deed::Deleted).await;
-        call.docker.unneeded.notify_one();
+        call.docker.controllers.unneeded.notify_one();
     }
     Ok(())
 }

@@ -1,14 +1,15 @@
 //! `docker save`: one archive of any number of images, from a node that reaches them all. If none does,
 //! they are copied to where one can.
 
-use super::{Committer, datastore_of, host_that, written};
+use super::{Committer, datastore_of, written};
+use crate::controllers::host_that;
 use crate::docker::answer::Answer;
 use crate::docker::call::{Call, View};
 use crate::docker::containers::download::send_archive;
 use crate::docker::error::DockerError;
-use crate::docker::translate::platform;
-use crate::docker::translate::reference::{self, Reference};
-use crate::docker::translate::removal::name_of;
+use crate::translate::container::removal::name_of;
+use crate::translate::image::platform;
+use crate::translate::image::reference::{self, Reference};
 use berth_model::stream::{SavedImage, StreamRequest};
 use berth_model::{DatastoreId, Deed, EndpointId, Host, Image, ImageId};
 use berth_scheduler::Fleet;

@@ -5,7 +5,7 @@
 
 use crate::docker::answer::{self, Answer, BodySender};
 use crate::docker::error::DockerError;
-use crate::docker::translate::transfer;
+use crate::translate::image::transfer;
 use bytes::Bytes;
 use serde_json::Value;
 

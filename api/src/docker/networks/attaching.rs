@@ -10,10 +10,10 @@
 use super::OLDER;
 use crate::docker::call::{Call, View};
 use crate::docker::error::DockerError;
-use crate::docker::translate::nic::{self, NicWish};
-use crate::docker::translate::request::CreateRequest;
-use crate::docker::translate::{network, ports};
-use crate::docker::version::ApiVersion;
+use crate::translate::container::request::CreateRequest;
+use crate::translate::network::nic::{self, NicWish};
+use crate::translate::network::{self, ports};
+use crate::translate::version::ApiVersion;
 use berth_model::command::CommandBody;
 use berth_model::container::NetworkMode;
 use berth_model::network::{DEFAULT_NETWORK, Linked};

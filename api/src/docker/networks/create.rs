@@ -5,7 +5,7 @@ use crate::docker::answer::{self, Answer};
 use crate::docker::call::Call;
 use crate::docker::error::DockerError;
 use crate::docker::fields;
-use crate::docker::translate::network::{self, NetworkRequest};
+use crate::translate::network::{self, NetworkRequest};
 use berth_model::command::CommandBody;
 use berth_model::{NetworkId, Rejection};
 use berth_scheduler::SubmitError;

@@ -3,8 +3,8 @@
 use crate::docker::answer::{self, Answer};
 use crate::docker::call::{Call, View};
 use crate::docker::error::DockerError;
-use crate::docker::translate::filter::Filters;
-use crate::docker::translate::network::{self, Listed};
+use crate::translate::filter::Filters;
+use crate::translate::network::{self, Listed};
 use berth_model::{ContainerVm, Timestamp, VmState};
 use hyper::StatusCode;
 use serde_json::Value;

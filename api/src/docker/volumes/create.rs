@@ -8,7 +8,7 @@ use crate::docker::answer::{self, Answer};
 use crate::docker::call::{Call, View};
 use crate::docker::error::DockerError;
 use crate::docker::fields;
-use crate::docker::translate::volume::{ANONYMOUS, CAPACITY_LABEL, VolumeRequest, VolumeWish};
+use crate::translate::volume::{ANONYMOUS, CAPACITY_LABEL, VolumeRequest, VolumeWish};
 use berth_model::command::{CommandBody, NewVolume};
 use berth_model::volume::StorePlace;
 use berth_model::{

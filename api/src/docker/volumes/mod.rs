@@ -10,30 +10,25 @@
 //! start of a container that mounts it.
 
 pub(super) mod create;
-pub(super) mod jobs;
 pub(super) mod mounting;
 pub(super) mod place;
-pub(super) mod removal;
-pub(crate) mod schedules;
 pub(super) mod show;
-#[cfg(test)]
-mod testing;
 
-use super::Docker;
 use super::answer::{self, Answer};
-use super::call::{Call, SUBMIT_DEADLINE, View};
+use super::call::{Call, View};
 use super::error::DockerError;
-use super::translate::filter::Filters;
-use super::translate::listing;
-use super::translate::volume::{ANONYMOUS, DRIVER};
+use crate::controllers::{host_on, is_there};
 use crate::streams::{Piece, StreamError};
-use berth_model::command::{CommandBody, Principal};
+use crate::translate::container::listing;
+use crate::translate::filter::Filters;
+use crate::translate::volume::{ANONYMOUS, DRIVER};
+use berth_model::command::CommandBody;
 use berth_model::stream::{StreamRequest, VolumeAsk};
 use berth_model::{
-    Bytes, ContainerSpec, DatastoreId, Deed, EndpointId, Epoch, Host, HostState, IdempotencyKey,
-    Named, Rejection, RequestId, Told, Volume, VolumeId, VolumePlace, VolumeState,
+    Bytes, ContainerSpec, DatastoreId, Deed, Epoch, Named, Rejection, Told, Volume, VolumeId,
+    VolumePlace, VolumeState,
 };
-use berth_scheduler::{Fleet, Request, SubmitError};
+use berth_scheduler::{Fleet, SubmitError};
 use futures_util::future::join_all;
 use hyper::StatusCode;
 use serde_json::{Value, json};
@@ -162,7 +157,7 @@ async fn give_up(call: &Call, view: &View, id: VolumeId) {
 
 async fn remove(call: &Call, view: &View, id: VolumeId) -> Result<(), SubmitError> {
     call.submit(view.endpoint, CommandBody::RemoveVolume { id, keep: false }).await?;
-    call.docker.removals.notify_one();
+    call.docker.controllers.removals.notify_one();
     Ok(())
 }
 
@@ -209,47 +204,6 @@ async fn nfs_server(call: &Call, fleet: &Fleet, server: Ipv4Addr) -> Option<&'st
             None
         }
     }
-}
-
-/// One that reaches a datastore.
-fn host_on(fleet: &Fleet, datastore: DatastoreId) -> Option<&Host> {
-    let mut hosts = fleet.datastore(datastore)?.hosts.iter().filter_map(|id| fleet.host(*id));
-    hosts.find(|host| is_there(host))
-}
-
-/// Whether it is connected, and its node knows volumes.
-fn is_there(host: &Host) -> bool {
-    matches!(host.state, HostState::Connected { .. }) && host.facts.knows_volumes()
-}
-
-/// Whether what a cell sees to by itself is for this replica to do.
-fn leads(docker: &Docker) -> bool {
-    let status = docker.scheduler.replica();
-    status.leader == Some(status.id)
-}
-
-/// A command of this scheduler's own.
-async fn submit_own(docker: &Docker, body: CommandBody) -> Result<(), SubmitError> {
-    submit_once(docker, None, body).await
-}
-
-/// The same. Of all that comes under one key, only the first has an effect.
-async fn submit_once(
-    docker: &Docker,
-    key: Option<IdempotencyKey>,
-    body: CommandBody,
-) -> Result<(), SubmitError> {
-    let request = Request {
-        principal: Principal::Scheduler(docker.scheduler.replica().id),
-        endpoint: EndpointId::SYSTEM,
-        key,
-        request_id: RequestId::random(&mut rand::rng()),
-        traceparent: None,
-        deadline: SUBMIT_DEADLINE,
-        condition: None,
-        body,
-    };
-    docker.scheduler.submit(request).await.map(drop)
 }
 
 fn is_used(fleet: &Fleet, volume: &Volume) -> bool {

@@ -13,10 +13,11 @@ use super::create::{self, New};
 use super::{give_up, place};
 use crate::docker::call::{Call, View};
 use crate::docker::error::DockerError;
-use crate::docker::translate::mounts::{self, Wish};
-use crate::docker::translate::request::CreateRequest;
-use crate::docker::translate::volume::{VolumeWish, check_driver};
-use crate::docker::translate::{Invalid, devices};
+use crate::translate::Invalid;
+use crate::translate::container::devices;
+use crate::translate::container::request::CreateRequest;
+use crate::translate::volume::mounts::{self, Wish};
+use crate::translate::volume::{VolumeWish, check_driver};
 use berth_model::container::NetworkMode;
 use berth_model::volume::{DEFAULT_STORE, Mount, StorePlace};
 use berth_model::{

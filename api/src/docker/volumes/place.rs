@@ -3,14 +3,14 @@
 //! Promises: a container and all its new volumes are one decision, so that some host reaches them all. Does
 //! not: hold that place; apply looks again, and the planner chooses the host.
 
-use berth_model::device::DEVICES_LABEL;
+use berth_model::container::device::DEVICES_LABEL;
 use berth_model::volume::{KNOWN, Mount, StorePlace, VOLUMES_LABEL};
 use berth_model::{
     Bytes, ContainerSpec, Demand, DiskDemand, EndpointId, Explanation, Host, Volume, VolumePlace,
     VolumeStore,
 };
-use berth_scheduler::placement::Ask;
 use berth_scheduler::{Fleet, Scheduler};
+use berth_scheduler_core::placement::Ask;
 use std::collections::BTreeMap;
 
 /// Hosts that a refusal names of each datastore.

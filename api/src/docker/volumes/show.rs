@@ -1,7 +1,7 @@
 //! Volumes as `docker volume` shows them.
 
-use crate::docker::translate::time;
-use crate::docker::translate::volume::DRIVER;
+use crate::translate::time;
+use crate::translate::volume::DRIVER;
 use berth_model::{Bytes, HostState, Volume, VolumeId, VolumePlace};
 use berth_scheduler::Fleet;
 use serde_json::{Value, json};

@@ -1,6 +1,7 @@
 //! The columns in which each kind of object is shown.
 
-use super::super::{selector, units};
+use super::super::selector;
+use berth_cli_base::units;
 use berth_client::view::{
     AdmissionView, BackupView, ClusterPolicyView, ClusterView, ContainerNetworkView,
     ContainerVmView, DatastoreView, EndpointView, HostView, ImageView, JobStateView, NetworkView,

@@ -11,8 +11,8 @@ pub use columns::{
 use super::connection::Connection;
 use super::mobility::MIGRATIONS;
 use super::output::{self, Format};
-use super::pages;
 use anyhow::{Context, Result, bail};
+use berth_cli_base::pages;
 use berth_client::view::{CellView, ListView};
 use berth_client::{Client, ClientError, ListQuery};
 use serde::Serialize;

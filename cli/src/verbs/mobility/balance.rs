@@ -1,13 +1,13 @@
 //! `berth balance`: what should move in a cluster and why; with `--apply`, the moves too.
 
 use super::{MIGRATIONS, await_end};
-use crate::up::progress;
 use crate::verbs::connection::Connection;
+use crate::verbs::get;
 use crate::verbs::output::{self, Format};
 use crate::verbs::refused::told;
-use crate::verbs::units::word;
-use crate::verbs::{get, pages};
 use anyhow::{Context, Result, bail};
+use berth_cli_base::units::word;
+use berth_cli_base::{pages, progress};
 use berth_client::view::{AdviceView, ImbalanceView, MigrationView};
 use berth_client::{Client, ListQuery, WriteOptions};
 use berth_model::availability::BalancingMode;

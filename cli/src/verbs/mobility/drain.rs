@@ -1,13 +1,13 @@
 //! `berth host drain`, `shutdown`, `reboot` and `status`: empty a host, and tell whatever stays.
 
-use crate::clock;
-use crate::up::progress;
+use crate::verbs::cluster::incident;
 use crate::verbs::connection::Connection;
+use crate::verbs::get;
 use crate::verbs::output::{self, Format};
 use crate::verbs::refused::told;
-use crate::verbs::units::{self, parse_word, word};
-use crate::verbs::{get, incident};
 use anyhow::{Context, Result, bail};
+use berth_cli_base::units::{self, parse_word, word};
+use berth_cli_base::{clock, progress};
 use berth_client::view::{HostDrainView, LeavingState, LeavingView, ShutdownRequest};
 use berth_client::{Client, WriteOptions};
 use berth_model::availability::ShutdownPolicy;
@@ -23,7 +23,7 @@ pub struct Arguments {
     #[arg(long)]
     no_wait: bool,
     /// Wait no longer than this.
-    #[arg(long, value_name = "SECONDS", value_parser = crate::verbs::units::parse_seconds::<u32>, default_value_t = 3600, conflicts_with = "no_wait")]
+    #[arg(long, value_name = "SECONDS", value_parser = berth_cli_base::units::parse_seconds::<u32>, default_value_t = 3600, conflicts_with = "no_wait")]
     timeout: u32,
     #[command(flatten)]
     connection: Connection,

@@ -10,9 +10,8 @@ pub mod upgrade;
 use super::connection::Connection;
 use super::get::{self, Columns};
 use super::refused::told;
-use super::units;
-use crate::up::progress;
 use anyhow::{Context, Result, bail};
+use berth_cli_base::{progress, units};
 use berth_client::view::{MigrationRequest, MigrationView};
 use berth_client::{Client, WriteOptions};
 
@@ -94,7 +93,7 @@ pub async fn migrate(arguments: Arguments) -> Result<()> {
 }
 
 async fn await_end(client: &Client, number: u64) -> Result<MigrationView> {
-    let began = crate::clock::now();
+    let began = berth_cli_base::clock::now();
     loop {
         let answer = client.await_migration(number, TELL_SECONDS).await;
         let one =
@@ -102,7 +101,7 @@ async fn await_end(client: &Client, number: u64) -> Result<MigrationView> {
         if one.ended_at_ms.is_some() {
             return Ok(one);
         }
-        let seconds = crate::clock::now().duration_since(began).as_secs();
+        let seconds = berth_cli_base::clock::now().duration_since(began).as_secs();
         let left = one.left_bytes.map(units::bytes).zip(one.total_bytes.map(units::bytes));
         let left = left.map(|(left, all)| format!(", {left} of {all} left")).unwrap_or_default();
         progress::line(&format!("{}: still {} after {seconds} s{left}", one.name, one.state));

@@ -4,13 +4,12 @@
 //! failure ends it, and that host stays drained. Keeps nothing: `--from` goes on where it ended.
 
 use super::drain::{await_empty, require_empty};
-use crate::clock;
-use crate::up::progress;
 use crate::verbs::connection::Connection;
+use crate::verbs::get;
 use crate::verbs::output::{self, Format};
 use crate::verbs::refused::told;
-use crate::verbs::{get, pages};
 use anyhow::{Context, Result, anyhow, bail, ensure};
+use berth_cli_base::{clock, pages, progress};
 use berth_client::view::{HostPatch, HostView};
 use berth_client::{Client, ListQuery, WriteOptions};
 use std::cell::Cell;
@@ -30,11 +29,11 @@ pub struct Arguments {
     #[arg(long, value_name = "HOST")]
     from: Option<String>,
     /// How long a host may take to be empty, and again to be back.
-    #[arg(long, value_name = "SECONDS", value_parser = crate::verbs::units::parse_seconds::<u32>, default_value_t = 3600)]
+    #[arg(long, value_name = "SECONDS", value_parser = berth_cli_base::units::parse_seconds::<u32>, default_value_t = 3600)]
     timeout: u32,
     /// For how long a host must be connected after the command to count as back: one that has begun to
     /// reboot seems so for some seconds more.
-    #[arg(long, value_name = "SECONDS", value_parser = crate::verbs::units::parse_seconds::<u32>, default_value_t = 30)]
+    #[arg(long, value_name = "SECONDS", value_parser = berth_cli_base::units::parse_seconds::<u32>, default_value_t = 30)]
     settle: u32,
     #[command(flatten)]
     connection: Connection,

@@ -1,6 +1,6 @@
 //! `berth volume label`: labels are given and taken away, and no change that others make is lost.
 
-use crate::verbs::demand::parse_label;
+use crate::verbs::placement::demand::parse_label;
 use crate::verbs::refused::told;
 use anyhow::Result;
 use berth_client::view::{VolumeChange, VolumeView};

@@ -7,9 +7,9 @@ pub mod stores;
 
 use super::connection::Connection;
 use super::refused::told;
-use super::units::parse_bytes;
 use super::{get, output};
 use anyhow::{Context, Result};
+use berth_cli_base::units::parse_bytes;
 use berth_client::WriteOptions;
 use berth_client::view::{VolumeAdoption, VolumeChange};
 

@@ -2,9 +2,10 @@
 
 use crate::verbs::connection::Connection;
 use crate::verbs::refused::told;
-use crate::verbs::units::parse_minutes;
-use crate::verbs::{get, output, pages, selector, warnings};
+use crate::verbs::{get, output, selector, warnings};
 use anyhow::{Context, Result};
+use berth_cli_base::pages;
+use berth_cli_base::units::parse_minutes;
 use berth_client::WriteOptions;
 use berth_client::view::VolumeScheduleRequest;
 

@@ -2,9 +2,10 @@
 
 use crate::verbs::connection::Connection;
 use crate::verbs::refused::told;
-use crate::verbs::units::parse_bytes;
-use crate::verbs::{get, output, pages, warnings};
+use crate::verbs::{get, output, warnings};
 use anyhow::{Context, Result};
+use berth_cli_base::pages;
+use berth_cli_base::units::parse_bytes;
 use berth_client::WriteOptions;
 use berth_client::view::VolumeStoreRequest;
 use std::net::{Ipv4Addr, SocketAddr};

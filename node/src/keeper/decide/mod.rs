@@ -25,12 +25,10 @@ pub use judgement::{Judgement, LeaseState, NodeState, Turn, turns};
 use berth_model::availability::witness::{Fence, FencedRun, Standing};
 use berth_model::availability::{FenceNumber, Promise};
 use berth_model::{ContainerId, Epoch};
+use berth_node_base::clock::Millis;
 use obedience::Obedience;
 use std::collections::BTreeMap;
 use tenure::Tenure;
-
-/// Milliseconds on a clock of one host that goes on while it sleeps.
-pub type Millis = u64;
 
 /// A killed process that is still there after so long is stuck.
 const KILL_PATIENCE: Millis = 30_000;

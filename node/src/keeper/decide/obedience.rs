@@ -3,9 +3,10 @@
 //! Promises: a fence is obeyed only by a survey that began after it was known, so a run that slipped past the
 //! node's own look for fences is in that survey. One that was seen is not forgotten before it is obeyed.
 
-use super::{Activity, Millis, RunId, Survey};
+use super::{Activity, RunId, Survey};
 use berth_model::availability::FenceNumber;
 use berth_model::availability::witness::Fence;
+use berth_node_base::clock::Millis;
 use std::collections::BTreeMap;
 
 /// For so long an obeyed fence stays, for witnesses to hear of that and for orders that are still on their way.

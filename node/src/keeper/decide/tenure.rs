@@ -4,9 +4,10 @@
 //! have been written counts against the keeper at once: a witness may read a shorter lease of which the keeper
 //! never hears again.
 
-use super::{LeaseState, Millis, Policy, Renewal};
+use super::{LeaseState, Policy, Renewal};
 use berth_model::availability::FenceNumber;
 use berth_model::availability::witness::Fence;
+use berth_node_base::clock::Millis;
 
 /// Between renewals; a fifth of a lease if that is less.
 const PERIOD: Millis = 1_000;

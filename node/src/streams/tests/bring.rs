@@ -24,7 +24,7 @@ async fn begin(to: &Host, from: &Host, image: ImageId) -> Client {
 }
 
 async fn loaded(host: &Host) -> ImageId {
-    let (said, _) = load(host, &crate::images::sample_archive()).await;
+    let (said, _) = load(host, &berth_node_images::testing::sample_archive()).await;
     let Some(FromNode::Loaded(image)) = said.last() else { panic!("{said:?}") };
     image.id
 }

@@ -1,14 +1,15 @@
 //! Jobs of volumes, cut short after each step and asked for again.
 
+use crate::volumes::job_client::Client;
 use super::*;
-use crate::hypervisor::VolumeDisk;
-use crate::qcow2;
 use crate::stage::{mount, write_disk};
-use crate::volumes::work::{self, carry_out};
+use crate::streams::volume_jobs::{self, carry_out};
 use crate::volumes::{claim, describe, find};
 use berth_model::stream::VolumeAsk;
 use berth_model::volume::{JobReport, JobState, VolumeJob, VolumeWork};
 use berth_model::{Bytes, Timestamp, Volume};
+use berth_node_base::qcow2;
+use berth_node_hypervisor::VolumeDisk;
 use serde::de::DeserializeOwned;
 use std::fs;
 use std::process::Command;
@@ -46,7 +47,7 @@ fn at_work(disk: &VolumeDisk, work: VolumeWork, state: JobState) -> Volume {
 
 async fn ask(host: &Host, disk: &VolumeDisk, work: VolumeWork, state: JobState) -> JobReport {
     let volume = at_work(disk, work, state);
-    let report = carry_out(&host.around, volume, None, &work::Client::patient()).await;
+    let report = carry_out(&host.around, volume, None, &Client::patient()).await;
     report.expect("it comes to an end")
 }
 
@@ -256,7 +257,7 @@ async fn a_revert_that_waits_for_its_disk_can_be_cancelled() {
     replace_tool(&mut host, "#!/bin/sh\necho 'Failed to get \"write\" lock' >&2\nexit 1\n");
     let revert = VolumeWork::Revert { snapshot: "first".to_owned() };
     let volume = at_work(&disk, revert.clone(), GOING);
-    assert_eq!(carry_out(&host.around, volume, None, &work::Client::patient()).await, None);
+    assert_eq!(carry_out(&host.around, volume, None, &Client::patient()).await, None);
     let why = failed(&host, &disk, revert, JobState::Cancelled).await;
     assert_eq!(why, "it was cancelled");
 }
@@ -269,7 +270,7 @@ async fn a_job_waits_for_an_earlier_one_of_its_volume_on_any_host() {
     let lock = datastore.volumes("main").join(format!("{}.lock", disk.volume.id));
     let earlier = fs::File::create(lock).unwrap();
     rustix::fs::flock(&earlier, rustix::fs::FlockOperation::LockExclusive).unwrap();
-    let (client, _progress, leave) = work::Client::new();
+    let (client, _progress, leave) = Client::new();
     // So it does not wait for long.
     leave.send_replace(true);
     let volume = at_work(&disk, snapshot.clone(), GOING);
@@ -382,7 +383,7 @@ async fn a_client_that_leaves_at_any_moment_leaves_a_free_disk() {
     let disk = made(&host, 1);
     for work in [back_up(1), VolumeWork::Move { to: other.datastore.id }] {
         for polls in 0.. {
-            let (client, _progress, leave) = work::Client::new();
+            let (client, _progress, leave) = Client::new();
             let volume = at_work(&disk, work.clone(), GOING);
             let job = carry_out(&host.around, volume, None, &client);
             tokio::pin!(job);
@@ -421,7 +422,7 @@ async fn a_machine_that_cannot_have_the_copy_goes_on_with_the_volume_that_it_had
     let copy = VolumeDisk { directory, ..disk.clone() };
     let held = host.around.hypervisor.open(&copy).await.unwrap();
     let volume = at_work(&disk, VolumeWork::Move { to: other.datastore.id }, GOING);
-    let (holder, client) = (Some((container(1), Epoch(1))), work::Client::patient());
+    let (holder, client) = (Some((container(1), Epoch(1))), Client::patient());
     let report = carry_out(&host.around, volume, holder, &client).await.unwrap();
     let JobState::Failed { why } = report.state else { panic!("{report:?}") };
     assert!(why.contains("is in use"), "{why}");

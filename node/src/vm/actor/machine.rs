@@ -2,8 +2,6 @@
 
 use super::VmActor;
 use super::volumes::cut_power;
-use crate::hypervisor::{LaunchError, RunningVm};
-use crate::output;
 use crate::vm::entrance::Claim;
 use crate::vm::guest_link::{self, News};
 use crate::vm::guest_spec;
@@ -14,10 +12,11 @@ use crate::vm::records::{self, off_thread};
 use crate::vm::translation::{
     heard_standing, look_for_left, not_started, setup_failed, start_failure, vm_sample,
 };
-use crate::volumes;
+use crate::{output, volumes};
 use actix::prelude::*;
 use berth_model::guest::{HostToGuest, Standing};
 use berth_model::{Limits, LogDriver};
+use berth_node_hypervisor::{LaunchError, RunningVm};
 use rand::RngCore as _;
 use std::sync::Arc;
 use std::time::Duration;
@@ -75,7 +74,7 @@ impl VmActor {
         self.then(context, async move {
             let run_directory = settings.run_directory.clone();
             let saved = off_thread(move || {
-                records::save_settings(&settings)?;
+                crate::vm_settings::save_settings(&settings)?;
                 records::forget_base(&settings.directory)?;
                 output::forget_runs(&settings.directory, settings.epoch, most)?;
                 Ok(volumes::describe(&settings.volumes))

@@ -1,7 +1,6 @@
 //! What the actor does for a migration: lends its machine to it, and takes the run back, up, or leave of it.
 
 use super::VmActor;
-use crate::hypervisor::{Hypervisor, LaunchPlan, RunningVm};
 use crate::vm::guest_link::{self, Request};
 use crate::vm::lifecycle::{Event, Left, Migrating, State, Stopping};
 use crate::vm::migration::{
@@ -11,6 +10,7 @@ use crate::vm::migration::{
 use crate::vm::records;
 use actix::prelude::*;
 use berth_model::DatastoreId;
+use berth_node_hypervisor::{Hypervisor, LaunchPlan, RunningVm};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -51,7 +51,7 @@ impl VmActor {
             passages,
             patience: self.open(&part),
             requests: self.requests.clone(),
-            started_at: self.started_at.unwrap_or_else(crate::clock::now),
+            started_at: self.started_at.unwrap_or_else(berth_node_base::clock::now),
             log_credit: self.log_credit,
             twins,
             facts: self.facts.clone(),

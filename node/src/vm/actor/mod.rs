@@ -13,21 +13,22 @@ mod volumes;
 
 pub use migration::Unsettled;
 
+use super::VmFacts;
 use super::guest_link::{self, Queues};
 use super::handle::{Phase, VmHandle, Wishes};
 use super::leases::Leases;
 use super::lifecycle::{self, Action, Event, Order, State, Timer};
 use super::migration::Whereabouts;
 use super::translation::phase_of;
-use super::{VmFacts, VmSettings};
-use crate::hypervisor::{BootSlot, Deadlines, Hypervisor, LaunchPlan, RunningVm};
 use crate::networks::Networks;
 use crate::output::Readers;
+use crate::vm_settings::VmSettings;
 use actix::prelude::*;
 use berth_metrics::vm::VmMetrics;
 use berth_model::guest::{ExitStatus, HostToGuest};
 use berth_model::migration::MigrationNumber;
 use berth_model::{Attachments, Fact, Health, HealthReport, NetworkId, Timestamp};
+use berth_node_hypervisor::{BootSlot, Deadlines, Hypervisor, LaunchPlan, RunningVm};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
@@ -231,7 +232,7 @@ impl VmActor {
     fn event(&mut self, event: Event, context: &mut Context<Self>) {
         let (settings, state) = (&self.settings, std::mem::replace(&mut self.state, State::New));
         tracing::debug!(container = %settings.container, epoch = settings.epoch.0, ?event, "event");
-        let now = crate::clock::now();
+        let now = berth_node_base::clock::now();
         let (state, actions) = lifecycle::step(state, event, now, &self.deadlines);
         self.state = state;
         self.show();

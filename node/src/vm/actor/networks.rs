@@ -2,18 +2,19 @@
 //! building are asked for addresses, then the guest is told, for it uses an address at once.
 
 use super::{VmActor, Wishes};
-use crate::hypervisor::RunningVm;
 use crate::keeper;
 use crate::networks::Networks;
-use crate::switch::Cable;
+use crate::vm::VmFacts;
 use crate::vm::guest_link::Request;
 use crate::vm::guest_spec::guest_nics;
 use crate::vm::leases::Leases;
-use crate::vm::{VmFacts, VmSettings};
+use crate::vm_settings::VmSettings;
 use actix::prelude::*;
 use berth_model::availability::Care;
 use berth_model::container::NetworkMode;
 use berth_model::{Attachments, ContainerSpec, Fact, NetworkId, Nic};
+use berth_node_hypervisor::RunningVm;
+use berth_node_switch::Cable;
 use futures_util::future::join_all;
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;

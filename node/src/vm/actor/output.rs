@@ -32,7 +32,7 @@ impl VmActor {
         let log = self.plan.log.clone();
         let (most, patience, readers) =
             (self.log_most(), self.log_patience(), self.readers.clone());
-        let console = self.plan.run_directory.join(crate::hypervisor::CONSOLE_FILE);
+        let console = self.plan.run_directory.join(berth_node_hypervisor::CONSOLE_FILE);
         let look = off_thread(move || {
             let length = |path| std::fs::metadata(path).map_or(0, |metadata| metadata.len());
             if length(&console) > CONSOLE_MAX {

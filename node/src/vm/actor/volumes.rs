@@ -2,7 +2,6 @@
 //! while it runs.
 
 use super::{VmActor, Wishes};
-use crate::hypervisor::{Deadlines, RunningVm, VolumeDisk};
 use crate::vm::guest_link::Request;
 use crate::vm::records::off_thread;
 use crate::volumes;
@@ -10,6 +9,7 @@ use actix::prelude::*;
 use berth_model::guest::HostToGuest;
 use berth_model::volume::Mount;
 use berth_model::{ContainerId, ContainerSpec};
+use berth_node_hypervisor::{Deadlines, RunningVm, VolumeDisk};
 use std::collections::BTreeMap;
 use std::io;
 use std::time::Duration;
@@ -97,15 +97,16 @@ async fn keep_grown(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::hypervisor::{Ended, GuestStream, MonitorError, OpenDisk, ProcessUsage};
-    use crate::stage::{DEADLINE, Machine, container, mount};
+    use crate::stage::{Machine, container, mount};
     use berth_model::{Bytes, VolumeId};
+    use berth_node_base::testing::DEADLINE;
+    use berth_node_hypervisor::{Ended, GuestStream, MonitorError, OpenDisk, ProcessUsage};
     use std::sync::Mutex;
 
     #[test]
     fn a_guest_that_may_have_to_fill_volumes_has_more_time() {
         let (usual, mut disk) = (Deadlines::default(), Machine::new().volume(1, 1));
-        let mut spec = crate::vm::scripted("true");
+        let mut spec = berth_node_hypervisor::testing::scripted("true");
         assert_eq!(deadlines(usual, &spec), usual);
         spec.volumes = vec![mount(&disk)];
         assert_eq!(deadlines(usual, &spec).setup, usual.setup * FILLING);
@@ -122,7 +123,7 @@ mod tests {
     struct Witness(Mutex<Vec<&'static str>>);
 
     #[async_trait::async_trait]
-    impl crate::hypervisor::Mobile for Witness {
+    impl berth_node_hypervisor::Mobile for Witness {
         async fn has_balloon(&self) -> Result<bool, MonitorError> {
             Ok(false)
         }

@@ -24,8 +24,7 @@ mod moving;
 mod saying;
 
 use super::exec::{Ends, Listener, Listeners};
-use crate::hypervisor::{GuestStream, RunningVm};
-use berth_model::exec::ToExec;
+use berth_model::container::exec::ToExec;
 use berth_model::guest::{
     CLOCKS_SINCE, DEVICES_SINCE, ExitStatus, GuestNics, HostToGuest, NICS_SINCE, PROTOCOL_MAX,
     PROTOCOL_MIN, Standing, StartFailure, VOLUMES_SINCE,
@@ -35,6 +34,7 @@ use berth_model::migration::MigrationNumber;
 use berth_model::stream::Sample;
 use berth_model::volume::Mount;
 use berth_model::{HealthReport, Limits, VolumeId};
+use berth_node_hypervisor::{GuestStream, RunningVm};
 use berth_wire::channel::Endpoint;
 use bytes::Bytes;
 use std::collections::VecDeque;
@@ -141,7 +141,7 @@ pub struct Queues {
 
 /// Tells the time of the moment when it goes out.
 pub fn time() -> HostToGuest {
-    HostToGuest::Clock { unix_ns: crate::clock::now().0.saturating_mul(1_000_000) }
+    HostToGuest::Clock { unix_ns: berth_node_base::clock::now().0.saturating_mul(1_000_000) }
 }
 
 /// Serves the link. Ends only when nobody listens to its news, or after [`News::Broken`].
@@ -181,7 +181,7 @@ struct Over;
 struct Link {
     endpoint: Endpoint,
     silence: Duration,
-    /// See [`crate::hypervisor::Hypervisor::modules`].
+    /// See [`berth_node_hypervisor::Hypervisor::modules`].
     modules: Option<PathBuf>,
     /// The process runs, as far as the agent said.
     running: bool,

@@ -5,7 +5,7 @@
 
 use super::{Link, News, Request, Stdin, Sure};
 use crate::vm::exec::{Ends, Listener};
-use berth_model::exec::ToExec;
+use berth_model::container::exec::ToExec;
 use berth_model::guest::{HostToGuest, PROTOCOL_MAX, PROTOCOL_MIN};
 use berth_model::handover::AgentLink;
 use berth_model::migration::MigrationNumber;

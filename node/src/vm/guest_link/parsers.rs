@@ -3,7 +3,7 @@
 
 use super::*;
 use berth_fuzz::Fuzz;
-use berth_model::exec::{FromExec, OUTPUT_WINDOW};
+use berth_model::container::exec::{FromExec, OUTPUT_WINDOW};
 use berth_model::guest::{ExitCause, GuestToHost, Standing};
 use berth_model::stream::OutputStream;
 use berth_wire::channel::TO_HOST_MESSAGE_MAX;

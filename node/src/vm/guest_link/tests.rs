@@ -1,7 +1,7 @@
 //! What the node tells an agent of its own accord, by what that agent knows.
 
 use super::*;
-use berth_model::exec::FromExec;
+use berth_model::container::exec::FromExec;
 use berth_model::guest::{ExitCause, GuestToHost};
 use berth_model::{ExecId, Incarnation, VolumeId, VolumeMount};
 use berth_wire::channel::TO_GUEST_MESSAGE_MAX;

@@ -1,8 +1,8 @@
 //! From the power going off to what is told: the process's own word goes before everything else.
 
 use super::{Agent, Cause, Event, Machine, State, Step, exited, record, seek};
-use crate::hypervisor::Deadlines;
 use berth_model::Timestamp;
+use berth_node_hypervisor::Deadlines;
 
 pub(super) fn ending(cause: Cause, event: Event, now: Timestamp) -> Step {
     match event {

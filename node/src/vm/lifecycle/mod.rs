@@ -43,9 +43,9 @@ mod verdict;
 pub use event::{Action, Agent, Chore, Event, Left, Machine, Migrating, Order, Timer};
 pub use verdict::{Cause, Kind, Verdict};
 
-use crate::hypervisor::Deadlines;
 use berth_model::container::StopOrder;
 use berth_model::{Exit, Timestamp};
+use berth_node_hypervisor::Deadlines;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum State {

@@ -2,8 +2,8 @@
 
 use super::running::running;
 use super::{Action, Agent, Chore, Event, Migrating, Order, State, Step, Stopping, step};
-use crate::hypervisor::Deadlines;
 use berth_model::Timestamp;
+use berth_node_hypervisor::Deadlines;
 
 pub(super) fn sending(
     started_at: Timestamp,

@@ -4,9 +4,9 @@ use super::{
     Action, Agent, Cause, Event, Machine, Migrating, Order, State, Step, Stopping, Timer, exited,
     power_off, seek,
 };
-use crate::hypervisor::Deadlines;
 use berth_model::Timestamp;
 use berth_model::container::StopOrder;
+use berth_node_hypervisor::Deadlines;
 use std::time::Duration;
 
 const SIGKILL: u8 = 9;

@@ -6,9 +6,9 @@ use super::{
     Action, Agent, Cause, Event, Left, Machine, Order, State, Step, Stopping, Timer, Wish, exited,
     power_off, record, seek, start_failed, telling,
 };
-use crate::hypervisor::Deadlines;
 use berth_model::Timestamp;
 use berth_model::container::StopOrder;
+use berth_node_hypervisor::Deadlines;
 
 pub(super) fn new(event: Event) -> Step {
     match event {

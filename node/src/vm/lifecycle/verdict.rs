@@ -1,7 +1,7 @@
 //! How a run ended, and what is told of it.
 
-use crate::hypervisor::Deadlines;
 use berth_model::{Exit, Timestamp};
+use berth_node_hypervisor::Deadlines;
 use serde::{Deserialize, Serialize};
 
 /// What is told, and kept beside the container.

@@ -9,8 +9,8 @@
 //! Promises: a decision is on the disk before anybody is told it, whoever wrote it. Blocks on the datastore.
 
 use super::Decision;
-use crate::datastore::sync_directory;
 use berth_model::migration::MigrationNumber;
+use berth_node_base::files::sync_directory;
 use std::io;
 use std::path::{Path, PathBuf};
 

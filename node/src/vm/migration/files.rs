@@ -5,11 +5,11 @@
 
 use super::Conduit;
 use super::sending::{SILENCE, silent};
-use crate::datastore::{is_full, sync_directory};
 use crate::vm::records::{BASE_FILE, off_thread};
 use berth_model::Bytes;
 use berth_model::handover::Handover;
 use berth_model::stream::DATA_MAX;
+use berth_node_base::files::{is_full, sync_directory};
 use rustix::fs::{SeekFrom, seek};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};

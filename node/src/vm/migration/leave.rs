@@ -10,12 +10,11 @@
 //! Promises: a source never waits for anybody; a target that has asked neither goes on nor lets go of its own
 //! accord, also under the next node.
 
-use super::decision;
 use super::sending::SILENCE;
-use super::{Conduit, Decision, Party, Side};
-use crate::vm::VmSettings;
+use super::{Conduit, Decision, Party, Side, decision};
 use crate::vm::handle::Wishes;
 use crate::vm::records::off_thread;
+use crate::vm_settings::VmSettings;
 use berth_model::handover::Handover;
 use berth_model::migration::MigrationOrder;
 use tokio::time::timeout;
@@ -114,7 +113,7 @@ mod tests {
         std::fs::create_dir_all(&home).unwrap();
         let run = RunOrder {
             name: "one".to_owned(),
-            spec: Arc::new(crate::vm::scripted("true")),
+            spec: Arc::new(berth_node_hypervisor::testing::scripted("true")),
             image_datastore: datastore,
             cpu_model: String::new(),
             numa: Vec::new(),

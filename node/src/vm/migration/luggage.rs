@@ -10,17 +10,17 @@ use super::files::{self, BASE_COMING, FULL, Incoming, Outgoing, unwritten};
 use super::passage::out_of_turn;
 use super::sending::{SILENCE, silent};
 use super::{Conduit, Party};
-use crate::hypervisor::{
-    CopiedDisk, GuestStream, Hypervisor, LaunchError, LaunchPlan, Mirroring, MonitorError,
-    RunningVm,
-};
-use crate::vm::VmSettings;
 use crate::vm::records::{self, off_thread};
+use crate::vm_settings::VmSettings;
 use crate::volumes::{self, twins};
 use berth_model::handover::Handover;
 use berth_model::migration::{Copies, MigrationOrder};
 use berth_model::stream::DATA_MAX;
 use berth_model::{Bytes, VolumeState};
+use berth_node_hypervisor::{
+    CopiedDisk, GuestStream, Hypervisor, LaunchError, LaunchPlan, Mirroring, MonitorError,
+    RunningVm,
+};
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;

@@ -35,14 +35,14 @@ pub(super) use patience::Patience;
 pub(super) use receiving::Receiving;
 pub(super) use sending::Sending;
 
-use super::VmSettings;
 use super::handle::Wishes;
 use super::records::off_thread;
-use crate::hypervisor::RunningVm;
+use crate::vm_settings::VmSettings;
 use crate::volumes::twins::Twin;
 use berth_model::handover::AgentLink;
 use berth_model::migration::{MigrationCost, MigrationNumber, MigrationOrder};
 use berth_model::{ContainerId, Fact, HostId};
+use berth_node_hypervisor::RunningVm;
 use course::{Action, Event, State};
 use serde::{Deserialize, Serialize};
 use std::io;

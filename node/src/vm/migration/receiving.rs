@@ -6,13 +6,13 @@
 use super::luggage::Unpacking;
 use super::passage::out_of_turn;
 use super::{Conduit, Party, Passages, Patience};
-use crate::hypervisor::{Awaiting, GuestStream, Hypervisor, LaunchPlan, RunningVm};
-use crate::vm::VmSettings;
 use crate::vm::records::{self, off_thread};
+use crate::vm_settings::VmSettings;
 use crate::volumes::twins::Twin;
 use berth_model::DatastoreId;
 use berth_model::handover::{AgentLink, Handover, MachineModel, Offer, Shape};
 use berth_model::migration::MigrationCost;
+use berth_node_hypervisor::{Awaiting, GuestStream, Hypervisor, LaunchPlan, RunningVm};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -58,7 +58,7 @@ impl Receiving {
         let keep = move || {
             std::fs::create_dir_all(&kept.run_directory)?;
             records::save_part(&kept.run_directory, &part)?;
-            records::save_settings(&kept)
+            crate::vm_settings::save_settings(&kept)
         };
         off_thread(keep).await.map_err(unkept)?;
         let opened = self.passages.open(settings.container, party.part.clone());

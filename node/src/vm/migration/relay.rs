@@ -4,9 +4,9 @@
 //! guest's write waits for a migration that was given up. Does not: understand what is said.
 
 use super::Conduit;
-use crate::hypervisor::GuestStream;
 use berth_model::handover::Handover;
 use berth_model::stream::DATA_MAX;
+use berth_node_hypervisor::GuestStream;
 use futures_util::future::join_all;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, ReadHalf};
 use tokio::sync::mpsc;

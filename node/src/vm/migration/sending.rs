@@ -6,15 +6,16 @@
 use super::luggage::Packing;
 use super::passage::out_of_turn;
 use super::{Conduit, Party, Passages, Patience, leave};
-use crate::hypervisor::{GuestStream, MonitorError, RunningVm};
+use crate::vm::VmFacts;
 use crate::vm::guest_link::Request;
 use crate::vm::records::{self, off_thread};
-use crate::vm::{VmFacts, VmSettings};
+use crate::vm_settings::VmSettings;
 use crate::volumes::twins::Twin;
 use berth_model::handover::{Handover, Offer, Shape};
 use berth_model::migration::{MigrationCost, MigrationNumber, MigrationOrder};
 use berth_model::stream::DATA_MAX;
 use berth_model::{Bytes, Fact, Timestamp};
+use berth_node_hypervisor::{GuestStream, MonitorError, RunningVm};
 use std::convert::Infallible;
 use std::time::Duration;
 use tokio::io::AsyncReadExt as _;
@@ -77,7 +78,7 @@ impl Sending {
             let link = link.map(Box::new).ok_or("the source has no link to the guest's agent")?;
             let until_now = || MigrationCost {
                 total_ms: u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX),
-                downtime_ms: crate::clock::now().0.saturating_sub(halted_at.0),
+                downtime_ms: berth_node_base::clock::now().0.saturating_sub(halted_at.0),
                 sent,
             };
             *cost = until_now();

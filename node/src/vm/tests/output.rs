@@ -1,9 +1,9 @@
 //! Output on its way to those who are not there yet, or not any more.
 
 use super::*;
-use crate::output::syslog::SyslogOptions;
 use berth_model::LogDriver;
-use berth_model::log_driver::{Syslog, SyslogFormat, SyslogServer};
+use berth_model::container::log_driver::{Syslog, SyslogFormat, SyslogServer};
+use berth_node_base::syslog::SyslogOptions;
 
 #[actix_rt::test]
 async fn who_is_attached_misses_nothing_though_output_is_not_kept() {

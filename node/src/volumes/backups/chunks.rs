@@ -1,6 +1,6 @@
 //! Pieces of a disk as they lie in a backup store: packed, and named by the digest of what they hold. Pure.
 
-use crate::hypervisor::PIECE;
+use berth_node_hypervisor::PIECE;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use std::fmt;

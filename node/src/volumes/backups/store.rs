@@ -11,10 +11,10 @@ mod writing;
 
 use super::chunks::Digest;
 use super::s3::{Bucket, Settings};
-use crate::datastore::write_durably;
 use crate::options::BackupStoreOptions;
 use crate::volumes::remove_files;
 use berth_model::{EndpointId, Timestamp, Volume};
+use berth_node_base::files::write_durably;
 use futures_util::StreamExt as _;
 use futures_util::future::try_join_all;
 use object_store::local::LocalFileSystem;
@@ -236,7 +236,7 @@ impl BackupStore {
 fn write_file(path: &std::path::Path, content: &[u8]) -> io::Result<()> {
     path.parent().map_or(Ok(()), fs::create_dir_all)?;
     let mut draft = path.as_os_str().to_owned();
-    draft.push(format!("{DRAFT}{}", crate::randomness::number()));
+    draft.push(format!("{DRAFT}{}", berth_node_base::randomness::number()));
     let written = write_durably(draft.as_ref(), content).and_then(|()| fs::rename(&draft, path));
     if written.is_err() {
         // What stays goes with the next backup.

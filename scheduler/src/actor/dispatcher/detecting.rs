@@ -6,8 +6,6 @@ use super::super::fence_command;
 use super::super::mailbox::Posted;
 use super::super::node_session::Witness;
 use super::{Dispatcher, TICK};
-use crate::detection::{Detector, QUIET_MS, Step};
-use crate::fleet::Fleet;
 use crate::options::FenceCommands;
 use actix::{AsyncContext, Context, Handler, WrapFuture};
 use berth_model::HostId;
@@ -15,6 +13,8 @@ use berth_model::availability::witness::Sighting;
 use berth_model::availability::{Finding, Proof};
 use berth_model::change::Change;
 use berth_model::command::{CommandBody, Principal};
+use berth_scheduler_core::detection::{Detector, QUIET_MS, Step};
+use berth_scheduler_core::fleet::Fleet;
 use std::collections::BTreeSet;
 
 /// From a witness.

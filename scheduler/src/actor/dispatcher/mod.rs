@@ -16,9 +16,6 @@ use super::mailbox::{Mailbox, Posted};
 use super::node_session::{End, NodeSession, Refresh};
 use super::proposer::{Done, ProposeFailure, Proposer};
 use super::{Changed, EndsTheProcess, changes};
-use crate::directory::hosts_concerned;
-use crate::fleet::{Fleet, Whereabouts};
-use crate::liveness::Liveness;
 use crate::options::FenceCommands;
 use actix::{
     Actor, ActorContext, ActorFutureExt, Addr, AsyncContext, Context, Handler, Message,
@@ -29,6 +26,9 @@ use berth_model::command::{CommandBody, Principal};
 use berth_model::session::Schedulers;
 use berth_model::{HostId, HostState, Timestamp};
 use berth_raft::ReplicaId;
+use berth_scheduler_core::directory::hosts_concerned;
+use berth_scheduler_core::fleet::{Fleet, Whereabouts};
+use berth_scheduler_core::liveness::Liveness;
 use detecting::Detecting;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

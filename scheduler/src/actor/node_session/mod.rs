@@ -24,7 +24,6 @@ use super::machine::Published;
 use super::mailbox::{Mailbox, Posted};
 use super::mover::Measured;
 use super::proposer::{ProposeFailure, Proposer};
-use crate::directory::Sent;
 use actix::{
     Actor, ActorContext, ActorFutureExt, Addr, AsyncContext, Context, Handler, StreamHandler,
     WrapFuture,
@@ -36,6 +35,7 @@ use berth_model::report::Report;
 use berth_model::session::{FromNode, FromScheduler, Schedulers};
 use berth_model::{Assignment, HostFacts, HostId, HostState};
 use berth_raft::ReplicaId;
+use berth_scheduler_core::directory::Sent;
 use berth_wire::link::{Link, LinkError, LinkReceiver, LinkSender};
 use futures_util::stream;
 use std::collections::VecDeque;

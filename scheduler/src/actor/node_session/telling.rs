@@ -1,13 +1,13 @@
 //! What a node is told, each when it has changed: schedulers, leases to watch, networks, its assignment.
 
 use super::{NodeSession, State};
-use crate::assignment::assignment_for;
-use crate::detection::watch_for;
-use crate::directory::directory_for;
 use actix::{AsyncContext as _, Context};
 use berth_model::HostState;
 use berth_model::network::NETWORKS_LABEL;
 use berth_model::session::{FromScheduler, Schedulers};
+use berth_scheduler_core::assignment::assignment_for;
+use berth_scheduler_core::detection::watch_for;
+use berth_scheduler_core::directory::directory_for;
 use berth_wire::codec;
 use std::time::Duration;
 use tokio::sync::mpsc;

@@ -6,7 +6,7 @@
 //!
 //! Promises: what is under way on this replica is bounded in items; past the bound a request is
 //! refused at once. A request is answered by its deadline, or a moment later if the thread is
-//! busy. Does not: decide; [`crate::planner::placing`] does, and [`run`] carries it out.
+//! busy. Does not: decide; [`berth_scheduler_core::planner::placing`] does, and [`run`] carries it out.
 
 mod run;
 
@@ -14,9 +14,11 @@ pub(super) use run::{Around, Placer};
 
 use super::clock;
 use super::handle::SubmitError;
-use crate::planner::placing::{PlaceAnswer, PlaceMode, PlaceTrouble, PlaceWish, Wanted};
 use berth_model::command::Principal;
 use berth_model::{GangId, PlacementWish, RequestId};
+use berth_scheduler_core::planner::placing::{
+    PlaceAnswer, PlaceMode, PlaceTrouble, PlaceWish, Wanted,
+};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};

@@ -8,11 +8,11 @@ use super::super::machine::Published;
 use super::super::proposer::Proposer;
 use super::super::reader::Reader;
 use super::{Arrived, Reply};
-use crate::planner::placing::{
-    Counts, Desk, ExplainTask, Explained, Limits, Now, Outcome, PlaceAnswer, PlaceTrouble, Proposal,
-};
 use berth_metrics::scheduler::{PlacementOutcomes, PlacerMetrics, SchedulerMetrics};
 use berth_raft::ProposeError;
+use berth_scheduler_core::planner::placing::{
+    Counts, Desk, ExplainTask, Explained, Limits, Now, Outcome, PlaceAnswer, PlaceTrouble, Proposal,
+};
 use futures_util::future::{BoxFuture, FutureExt};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use std::time::Duration;

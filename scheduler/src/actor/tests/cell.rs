@@ -1,6 +1,5 @@
 //! A cell of schedulers in one process.
 
-use crate::fleet::testing::*;
 use crate::{
     Accepted, BootstrapOptions, Consistency, Fleet, Options, Request, Scheduler, SubmitError,
 };
@@ -11,6 +10,7 @@ use berth_model::container::ContainerSpec;
 use berth_model::endpoint::EndpointDefaults;
 use berth_model::{CellId, ContainerId, EndpointId, IdempotencyKey, RequestId};
 use berth_raft::ReplicaId;
+use berth_scheduler_core::fleet::testing::*;
 use berth_wire::pki::Authority;
 use berth_wire::tls::{Identity, Role, Tls};
 use std::collections::BTreeMap;

@@ -2,11 +2,11 @@
 
 use super::cell::*;
 use super::node::FakeNode;
-use crate::fleet::testing::*;
-use crate::placement::{Ask, Load};
 use crate::{Consistency, Request, SubmitError};
 use berth_model::command::CommandBody;
 use berth_model::{Bytes, Change, Demand, Filter, IdempotencyKey, MilliCpus, Rejection, VmState};
+use berth_scheduler_core::fleet::testing::*;
+use berth_scheduler_core::placement::{Ask, Load};
 
 #[actix_rt::test]
 async fn a_container_is_created_started_stopped_and_removed_through_a_follower() {

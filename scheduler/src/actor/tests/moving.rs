@@ -2,8 +2,8 @@
 
 use super::cell::*;
 use super::node::FakeNode;
-use crate::fleet::testing::*;
 use berth_model::{CommandBody, FeatureLevel, VmState};
+use berth_scheduler_core::fleet::testing::*;
 
 #[actix_rt::test]
 async fn a_drain_asked_of_a_follower_is_carried_out_and_counted_by_the_leader() {

@@ -2,16 +2,15 @@
 
 use super::cell::*;
 use super::node::FakeNode;
-use crate::fleet::testing::*;
-use crate::{
-    PlaceAnswer, PlaceMode, PlaceRequest, PlaceWish, Question, Scheduler, SubmitError, whatif,
-};
+use crate::{PlaceAnswer, PlaceMode, PlaceRequest, PlaceWish, Question, Scheduler, SubmitError};
 use berth_model::cluster::ClusterPolicy;
 use berth_model::command::{CommandBody, Principal};
 use berth_model::{
     Bytes, Demand, EndpointId, Filter, GangId, MilliCpus, Permille, PlacementWish, RequestId,
     ReservationId, VmState,
 };
+use berth_scheduler_core::fleet::testing::*;
+use berth_scheduler_core::whatif;
 use std::sync::Arc;
 use std::time::Duration;
 

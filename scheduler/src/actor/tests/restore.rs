@@ -4,9 +4,9 @@ use super::cell::*;
 use super::node::FakeNode;
 use crate::SubmitError;
 use crate::backup::{self, restore};
-use crate::fleet::testing::*;
 use berth_model::command::CommandBody;
 use berth_model::{ContainerId, Epoch, IdempotencyKey, Incarnation, Rejection, Timestamp};
+use berth_scheduler_core::fleet::testing::*;
 use std::net::SocketAddr;
 
 const NOW: Timestamp = Timestamp(1_700_000_000_000);

@@ -2,10 +2,10 @@
 
 use super::cell::*;
 use super::node::{FakeNode, dial};
-use crate::fleet::testing::*;
 use berth_model::command::CommandBody;
 use berth_model::session::{FromNode, FromScheduler, Schedulers};
 use berth_model::{FeatureLevel, HostState, VmState};
+use berth_scheduler_core::fleet::testing::*;
 use berth_wire::link::Link;
 use berth_wire::tls::Role;
 use std::collections::BTreeMap;

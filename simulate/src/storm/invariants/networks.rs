@@ -5,7 +5,7 @@ use super::Step;
 use berth_model::network::Directory;
 use berth_model::{ContainerVm, HostId, Nic, VmState};
 use berth_scheduler::Fleet;
-use berth_scheduler::directory::{Sent, directory_for};
+use berth_scheduler_core::directory::{Sent, directory_for};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// What each host was told.

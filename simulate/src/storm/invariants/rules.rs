@@ -5,7 +5,7 @@
 use super::Step;
 use berth_model::{CommandBody, HostId, Rule, RuleId, RuleKind, Selector};
 use berth_scheduler::Fleet;
-use berth_scheduler::fleet::rules::Placed;
+use berth_scheduler_core::fleet::rules::Placed;
 use std::collections::{BTreeMap, BTreeSet};
 
 type Labels = BTreeMap<String, String>;

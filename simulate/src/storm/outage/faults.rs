@@ -4,7 +4,7 @@ use super::host::Host;
 use super::setting::DATASTORES;
 use super::world::Around;
 use berth_model::HostId;
-use berth_node::keeper::decide::Millis;
+use berth_node_base::clock::Millis;
 use berth_scheduler::Fleet;
 use std::ops::Range;
 

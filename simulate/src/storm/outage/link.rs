@@ -6,7 +6,7 @@
 use super::world::Around;
 use berth_model::availability::witness::{Sighting, Watch};
 use berth_model::{Assignment, CommandBody, Fact};
-use berth_node::keeper::decide::Millis;
+use berth_node_base::clock::Millis;
 use std::collections::VecDeque;
 
 pub struct Link {

@@ -34,7 +34,7 @@ mod witness;
 mod world;
 
 use super::{Options, Report, Trace, Verdict, said_by};
-use berth_node::keeper::decide::Millis;
+use berth_node_base::clock::Millis;
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use world::World;

@@ -16,8 +16,9 @@ use berth_model::migration::{MigrationCost, MigrationNumber};
 use berth_model::{Assignment, ContainerId, Fact, VmOrder, Want};
 use berth_node::assignment_diff::migrations::{self, Known, Stage, migration_of};
 use berth_node::assignment_diff::{Ending, Local, Step, diff};
-use berth_node::keeper::decide::{Millis, RunId};
+use berth_node::keeper::decide::RunId;
 use berth_node::vm::migration::{Decision, Outcome, Part, Side};
+use berth_node_base::clock::Millis;
 use berth_scheduler::Fleet;
 use std::collections::BTreeMap;
 

@@ -9,9 +9,9 @@ use super::world::Around;
 use berth_model::availability::{AvailabilityPolicy, Proof};
 use berth_model::mobility::{Cause, Reason};
 use berth_model::{CommandBody, ContainerId, HostId, VmState};
-use berth_node::keeper::decide::Millis;
+use berth_node_base::clock::Millis;
 use berth_scheduler::Fleet;
-use berth_scheduler::mobility::moves_for;
+use berth_scheduler_core::mobility::moves_for;
 
 const ROUND_MS: Millis = 2_000;
 

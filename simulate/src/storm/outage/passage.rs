@@ -5,9 +5,9 @@ use super::host::{Body, Reach};
 use super::run::{Machine, Run};
 use super::world::Around;
 use super::{Flaw, TICK_MS};
-use berth_node::keeper::decide::Millis;
 use berth_node::vm::migration::course::{Action, Event, State, step};
 use berth_node::vm::migration::{Decision, Outcome, Part, Side};
+use berth_node_base::clock::Millis;
 
 /// A side that has not heard the other for so long gives up.
 const SILENCE_MS: Millis = 10_000;

@@ -12,8 +12,9 @@ use berth_model::availability::{Care, DISK_IS_LOCKED, Promise};
 use berth_model::migration::{MigrationCost, MigrationNumber};
 use berth_model::volume::Mount;
 use berth_model::{ContainerId, DatastoreId, Epoch, Exit, Fact, RunOrder, Timestamp, VolumeId};
-use berth_node::keeper::decide::{self, Activity, Millis, RunId};
+use berth_node::keeper::decide::{self, Activity, RunId};
 use berth_node::vm::migration::{Part, Side};
+use berth_node_base::clock::Millis;
 
 const NOT_STARTED: i32 = 128;
 const KILLED: i32 = 137;

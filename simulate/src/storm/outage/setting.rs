@@ -8,11 +8,11 @@ use crate::made_up;
 use berth_model::availability::{
     AvailabilityPolicy, BalancingGoal, BalancingMode, FENCES_LABEL, FENCES_WEAK, IsolationResponse,
 };
+use berth_model::cluster::host::DatastoreFacts;
 use berth_model::command::{Bootstrap, CommandBody, NewContainer, NewRule, NewVolume};
 use berth_model::endpoint::EndpointDefaults;
-use berth_model::host::DatastoreFacts;
 use berth_model::migration::MIGRATES_LABEL;
-use berth_model::rule::{HostSelector, Term};
+use berth_model::placement::rule::{HostSelector, Term};
 use berth_model::volume::{KNOWN, StorePlace, VOLUMES_LABEL};
 use berth_model::{
     Bytes, CellId, ContainerId, ContainerSpec, DatastoreId, FeatureLevel, HostFacts, MilliCpus,

@@ -7,9 +7,10 @@ use super::TICK_MS;
 use berth_model::availability::witness::Fence;
 use berth_model::migration::MigrationNumber;
 use berth_model::{ContainerId, HostId};
-use berth_node::keeper::decide::{Millis, RunId};
+use berth_node::keeper::decide::RunId;
 use berth_node::vm::migration::Decision;
 use berth_node::witness::judge::Reading;
+use berth_node_base::clock::Millis;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// For how long the lock of a host that is gone is kept.

@@ -6,8 +6,8 @@ use super::setting::position;
 use super::world::Around;
 use berth_model::availability::FenceNumber;
 use berth_model::availability::witness::{LeaseSeen, Sighting, Watched};
-use berth_node::keeper::decide::Millis;
 use berth_node::witness::judge::Judge;
+use berth_node_base::clock::Millis;
 
 /// What has not changed is told again after so long.
 const TELL_AGAIN_MS: Millis = 900;

@@ -1,10 +1,10 @@
 //! What reads backups: a restore, and a check.
 
 use super::{BackupStore, List, UNDER_WAY, blocking, chunk_path, marker_path, next_of};
-use crate::hypervisor::PIECE;
+use crate::volumes::job_client::Client;
 use crate::volumes::backups::chunks::{self, Digest};
-use crate::volumes::work::Client;
 use berth_model::{Bytes, EndpointId, Volume};
+use berth_node_hypervisor::PIECE;
 use object_store::Error;
 use object_store::path::Path;
 use std::fs::File;

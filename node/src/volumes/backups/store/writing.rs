@@ -2,10 +2,10 @@
 
 use super::reuse::Reuse;
 use super::{BackupStore, FORMAT, List, UNDER_WAY, blocking, chunk_path, list_path, next_of};
-use crate::hypervisor::{PIECE, Shown};
+use crate::volumes::job_client::Client;
 use crate::volumes::backups::chunks::{self, Digest};
-use crate::volumes::work::Client;
 use berth_model::{Bytes, Volume};
+use berth_node_hypervisor::{PIECE, Shown};
 use futures_util::future::join_all;
 use object_store::path::Path;
 use std::collections::BTreeMap;

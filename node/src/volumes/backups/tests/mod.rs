@@ -6,11 +6,11 @@ mod server;
 
 use super::store::clearing::BY_HAND_MAX;
 use super::*;
-use crate::hypervisor::{PIECE, Shown};
 use crate::stage::Machine;
-use crate::volumes::work::Client;
+use crate::volumes::job_client::Client;
 use berth_model::volume::{JobState, VolumeJob, VolumeWork};
 use berth_model::{Bytes, EndpointId, Timestamp, Volume};
+use berth_node_hypervisor::{PIECE, Shown};
 use s3::StandIn;
 use std::collections::BTreeSet;
 use std::io;

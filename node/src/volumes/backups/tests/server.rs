@@ -2,8 +2,8 @@
 //! `cargo xtask test --long` does, else the stand-in.
 
 use super::*;
-use crate::stage::reserved_port;
 use crate::volumes::backups::s3::{Bucket, Settings};
+use berth_node_base::testing::reserved_port;
 use futures_util::TryStreamExt as _;
 use object_store::path::Path;
 use object_store::{ObjectStore as _, PutOptions};

@@ -9,7 +9,7 @@ use berth_model::availability::Proof;
 use berth_model::command::Principal;
 use berth_model::mobility::Cause;
 use berth_model::{CommandBody, HostState};
-use berth_node::keeper::decide::Millis;
+use berth_node_base::clock::Millis;
 
 const WINDOW_MS: Millis = 60_000;
 

@@ -15,7 +15,7 @@ use berth_model::{
 };
 use berth_node::keeper::decide::RunId;
 use berth_scheduler::Fleet;
-use berth_scheduler::mobility::{Leaving, Usage, advise, drain_status};
+use berth_scheduler_core::mobility::{Leaving, Usage, advise, drain_status};
 use std::collections::BTreeSet;
 
 /// Those that should run.

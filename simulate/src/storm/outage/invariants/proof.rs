@@ -11,7 +11,8 @@ use super::super::world::Around;
 use super::Step;
 use berth_model::availability::{Casualty, Promise};
 use berth_model::{CommandBody, Fact};
-use berth_node::keeper::decide::{Millis, RunId};
+use berth_node::keeper::decide::RunId;
+use berth_node_base::clock::Millis;
 use berth_scheduler::Fleet;
 use std::collections::BTreeMap;
 

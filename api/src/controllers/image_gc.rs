@@ -1,0 +1,118 @@
+//! Bytes of images that no endpoint and no container VM needs any more, deleted by a node of each
+//! datastore. Now and then the leader's replica sees to it, and whichever took the last of an image
+//! away does at once.
+//!
+//! Promises: what is needed is read from a fleet that holds everything acknowledged before; while a
+//! restored cell waits for its hosts, nothing is deleted. The node keeps what is not needed for a time
+//! of grace, and says in its log and metrics what it deleted. Where an image did not fit, it has marked
+//! that as much room is wanted as can be made. A datastore that hangs keeps no other waiting.
+
+use super::Controllers;
+use crate::listener::stopped;
+use crate::streams::{Piece, StreamError};
+use berth_model::stream::StreamRequest;
+use berth_model::{DatastoreId, Host};
+use berth_scheduler::Consistency;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::Notify;
+
+/// Between two looks of the leader.
+const PERIOD: Duration = Duration::from_secs(300);
+/// How nodes of every release say that an image did not fit.
+const FULL: &str = "no space left on datastore";
+
+/// Runs until the endpoint stops.
+pub async fn run(controllers: Arc<Controllers>) {
+    let mut collectors = BTreeMap::new();
+    loop {
+        let asked = tokio::select! {
+            () = stopped(controllers.stop.clone()) => return,
+            () = controllers.unneeded.notified() => true,
+            () = tokio::time::sleep(PERIOD) => false,
+        };
+        let status = controllers.scheduler.replica();
+        if !asked && status.leader != Some(status.id) {
+            continue;
+        }
+        let fleet = controllers.scheduler.watch().borrow().clone();
+        for id in fleet.datastores().map(|datastore| datastore.id) {
+            let collector = || start_collector(controllers.clone(), id);
+            collectors.entry(id).or_insert_with(collector).notify_one();
+        }
+    }
+}
+
+/// Collects on one datastore whenever it is told to; if it is told meanwhile, once more afterwards. Where
+/// storage hangs, nothing more is begun: each time would take another thread of the node.
+fn start_collector(controllers: Arc<Controllers>, datastore: DatastoreId) -> Arc<Notify> {
+    let told = Arc::new(Notify::new());
+    let hears = told.clone();
+    tokio::spawn(async move {
+        loop {
+            let collecting = async {
+                hears.notified().await;
+                make_room(&controllers, datastore).await;
+            };
+            tokio::select! {
+                () = stopped(controllers.stop.clone()) => return,
+                () = collecting => {}
+            }
+        }
+    });
+    told
+}
+
+/// Whether a node failed for want of room.
+pub fn is_full(reason: &str) -> bool {
+    reason.starts_with(FULL)
+}
+
+/// Has room made for the next try, if a node failed for want of it.
+pub fn heed(controllers: &Controllers, reason: &str) {
+    if is_full(reason) {
+        controllers.unneeded.notify_one();
+    }
+}
+
+/// Returns once there is as much room on a datastore as can be made.
+pub async fn make_room(controllers: &Controllers, datastore: DatastoreId) {
+    let reading = match controllers.scheduler.read(Consistency::Linearizable).await {
+        Ok(reading) => reading,
+        Err(error) => {
+            tracing::debug!(%error, "unneeded images wait for a leader");
+            return;
+        }
+    };
+    let fleet = &reading.fleet;
+    if fleet.roll_call().is_some() {
+        return;
+    }
+    let Some(datastore) = fleet.datastore(datastore) else { return };
+    let reaches = |host: &Host| host.facts.datastores.contains_key(&datastore.id);
+    let Some(host) = super::host_that(fleet, "collect", reaches) else { return };
+    let needed = fleet.needed_images(datastore.id).into_iter().collect();
+    let request = StreamRequest::CollectImages { datastore: datastore.id, needed };
+    if let Err(error) = ask(controllers, host, request, datastore.id).await {
+        let datastore = &datastore.name;
+        tracing::warn!(%error, datastore, "unneeded images could not be deleted");
+    }
+}
+
+async fn ask(
+    controllers: &Controllers,
+    host: &Host,
+    request: StreamRequest,
+    datastore: DatastoreId,
+) -> Result<(), StreamError> {
+    let (_open, mut receiver) = controllers.streams.open(host, request).await?.split();
+    while let Some(piece) = receiver.next().await? {
+        if let Piece::Collected { images, bytes } = piece
+            && images > 0
+        {
+            tracing::info!(%datastore, images, %bytes, "images that nobody needed were deleted");
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,119 @@
+//! The leader's background loops: image garbage collection, volume removal, volume jobs and volume
+//! schedules. Both APIs rely on them.
+//!
+//! Every replica runs the loops, and they act only while it leads. They keep no state that a new
+//! leader needs: their work is recorded in the fleet.
+
+pub mod image_gc;
+#[cfg(test)]
+mod testing;
+mod volume_jobs;
+mod volume_removal;
+pub mod volume_schedules;
+
+use crate::streams::Streams;
+use berth_metrics::api::ApiMetrics;
+use berth_model::command::{CommandBody, Principal};
+use berth_model::{DatastoreId, EndpointId, Host, HostState, IdempotencyKey, RequestId};
+use berth_scheduler::{Fleet, Request, Scheduler, SubmitError};
+use sha2::{Digest as _, Sha256};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::{Notify, watch};
+
+/// How long a command may take to be committed.
+pub const SUBMIT_DEADLINE: Duration = Duration::from_secs(20);
+
+/// What the loops work with, and the signals that wake them early.
+pub struct Controllers {
+    scheduler: Scheduler,
+    streams: Streams,
+    metrics: ApiMetrics,
+    /// Notify it when an image may have lost its last reference.
+    pub unneeded: Notify,
+    /// Notify it when a volume's disk is to be deleted.
+    pub removals: Notify,
+    /// True once the loops are to stop.
+    stop: watch::Receiver<bool>,
+}
+
+impl Controllers {
+    pub fn new(
+        scheduler: Scheduler,
+        streams: Streams,
+        metrics: ApiMetrics,
+        stop: watch::Receiver<bool>,
+    ) -> Arc<Self> {
+        let (unneeded, removals) = (Notify::new(), Notify::new());
+        Arc::new(Self { scheduler, streams, metrics, unneeded, removals, stop })
+    }
+
+    /// Spawns the loops on the current runtime.
+    pub fn start(self: &Arc<Self>) {
+        tokio::spawn(image_gc::run(self.clone()));
+        tokio::spawn(volume_removal::run(self.clone()));
+        tokio::spawn(volume_jobs::run(self.clone()));
+        tokio::spawn(volume_schedules::run(self.clone()));
+    }
+}
+
+/// One that reaches a datastore.
+pub fn host_on(fleet: &Fleet, datastore: DatastoreId) -> Option<&Host> {
+    let mut hosts = fleet.datastore(datastore)?.hosts.iter().filter_map(|id| fleet.host(*id));
+    hosts.find(|host| is_there(host))
+}
+
+/// Whether it is connected, and its node knows volumes.
+pub fn is_there(host: &Host) -> bool {
+    matches!(host.state, HostState::Connected { .. }) && host.facts.knows_volumes()
+}
+
+/// Whether what a cell sees to by itself is for this replica to do.
+fn leads(controllers: &Controllers) -> bool {
+    let status = controllers.scheduler.replica();
+    status.leader == Some(status.id)
+}
+
+/// A command of this scheduler's own.
+async fn submit_own(controllers: &Controllers, body: CommandBody) -> Result<(), SubmitError> {
+    submit_once(controllers, None, body).await
+}
+
+/// The same. Of all that comes under one key, only the first has an effect.
+async fn submit_once(
+    controllers: &Controllers,
+    key: Option<IdempotencyKey>,
+    body: CommandBody,
+) -> Result<(), SubmitError> {
+    let request = Request {
+        principal: Principal::Scheduler(controllers.scheduler.replica().id),
+        endpoint: EndpointId::SYSTEM,
+        key,
+        request_id: RequestId::random(&mut rand::rng()),
+        traceparent: None,
+        deadline: SUBMIT_DEADLINE,
+        condition: None,
+        body,
+    };
+    controllers.scheduler.submit(request).await.map(drop)
+}
+
+/// A connected host that fits. The same `purpose` picks the same host while the set of hosts is unchanged.
+pub fn host_that<'a>(
+    fleet: &'a Fleet,
+    purpose: &str,
+    fits: impl Fn(&Host) -> bool,
+) -> Option<&'a Host> {
+    let draw = |host: &&Host| -> [u8; 32] {
+        let mut hash = Sha256::new();
+        hash.update(host.id.as_bytes());
+        hash.update(purpose);
+        hash.finalize().into()
+    };
+    fleet.hosts().filter(|host| is_in_service(host) && fits(host)).max_by_key(draw)
+}
+
+/// Whether the host is connected and not in maintenance.
+pub fn is_in_service(host: &Host) -> bool {
+    matches!(host.state, HostState::Connected { .. }) && !host.maintenance
+}

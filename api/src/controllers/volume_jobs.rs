@@ -1,0 +1,384 @@
+//! Jobs of volumes, which nodes do for the leader's replica.
+//!
+//! ```text
+//!  volumes at work ── order ──► one task each ──► a stream to a node ──► TellVolumeJob
+//!                       └ another, or none: the stream is cut, and the job begun anew
+//! ```
+//! Promises: a job is asked for until a node has told how it ended, whoever dies meanwhile, and by one replica
+//! at a time as far as that can be known; nodes see to the rest. A start does not wait for the job of a volume
+//! at rest. Does not: keep anything that is not in the fleet, nor say what follows a job.
+
+use super::{Controllers, leads, submit_once, submit_own};
+use crate::listener::stopped;
+use crate::streams::{Piece, StreamError};
+use berth_model::command::CommandBody;
+use berth_model::stream::{StreamRequest, VolumeAsk};
+use berth_model::{
+    Bytes, ContainerId, DatastoreId, Epoch, Host, HostId, HostState, IdempotencyKey, JobReport,
+    JobState, Timestamp, VmState, Volume, VolumeId, VolumeJob, VolumePlace, VolumeWork,
+};
+use berth_scheduler::{Consistency, Fleet, ReadError, SubmitError};
+use berth_wire::codec;
+use sha2::{Digest as _, Sha256};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::Semaphore;
+use tokio::task::JoinHandle;
+use tokio::time::Instant;
+
+/// Between two looks where nothing changes.
+const PERIOD: Duration = Duration::from_secs(1);
+/// Before each look: commands may come in thousands a second, and who told of an end is to end by itself.
+const PAUSE: Duration = Duration::from_millis(50);
+/// Until a job is asked for again. Nodes need a moment to put away what was cut.
+const AGAIN: Duration = Duration::from_secs(10);
+/// The same for what only takes space.
+const CLEAR_AGAIN: Duration = Duration::from_secs(60);
+/// Jobs that read or write whole disks, of one host at once.
+const TURNS: usize = 2;
+/// Progress is recorded at most so often, and if there is so much more of it.
+const TELL_EVERY: Duration = Duration::from_secs(10);
+const TELL_PERMILLE: u16 = 50;
+/// Longest report, in bytes.
+const REPORT_MAX: usize = 1 << 20;
+
+/// How a job is to be done now. When this changes, its stream is cut and it is begun anew, 10 s later.
+#[derive(Clone, Debug, PartialEq)]
+struct Order {
+    since: Timestamp,
+    work: VolumeWork,
+    cancelled: bool,
+    epoch: Epoch,
+    host: HostId,
+    holder: Option<(ContainerId, Epoch)>,
+}
+
+/// An order that somebody carries out, until this is dropped.
+struct Errand {
+    order: Order,
+    task: JoinHandle<()>,
+}
+
+impl Drop for Errand {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
+#[derive(Default)]
+struct Desk {
+    errands: BTreeMap<VolumeId, Errand>,
+    /// Until when nothing is begun.
+    rests: BTreeMap<VolumeId, Instant>,
+    turns: BTreeMap<HostId, Arc<Semaphore>>,
+}
+
+/// Runs until the endpoint stops.
+pub async fn run(controllers: Arc<Controllers>) {
+    tokio::select! {
+        () = stopped(controllers.stop.clone()) => {}
+        () = reign(&controllers) => {}
+    }
+}
+
+async fn reign(controllers: &Arc<Controllers>) {
+    loop {
+        if leads(controllers) {
+            lead(controllers).await;
+        }
+        tokio::time::sleep(PERIOD).await;
+    }
+}
+
+/// As long as this replica leads; then all that it began is cut.
+async fn lead(controllers: &Arc<Controllers>) {
+    let mut fleets = controllers.scheduler.watch();
+    let mut desk = Desk::default();
+    while leads(controllers) {
+        let fleet = fleets.borrow_and_update().clone();
+        desk.follow(controllers, &fleet);
+        // Rests end without any change.
+        let _ = tokio::time::timeout(PERIOD, fleets.changed()).await;
+        tokio::time::sleep(PAUSE).await;
+    }
+}
+
+impl Desk {
+    fn follow(&mut self, controllers: &Arc<Controllers>, fleet: &Fleet) {
+        let now = Instant::now();
+        self.rests.retain(|_, until| *until > now);
+        let mut errands = BTreeMap::new();
+        for volume in fleet.volumes_at_work() {
+            let id = volume.id;
+            let before = self.errands.remove(&id).filter(|errand| !errand.task.is_finished());
+            if before.is_none() && self.rests.contains_key(&id) {
+                continue;
+            }
+            let host = before.as_ref().map(|errand| errand.order.host);
+            match (before, order(fleet, volume, host)) {
+                (Some(errand), Some(order)) if errand.order == order => {
+                    errands.insert(id, errand);
+                }
+                (Some(_cut), _) => {
+                    self.rests.insert(id, now + AGAIN);
+                }
+                (None, Some(order)) => {
+                    errands.insert(id, self.begin(controllers, id, order));
+                }
+                (None, None) => {
+                    self.rests.insert(id, now + PERIOD);
+                }
+            }
+        }
+        self.errands = errands;
+    }
+
+    fn begin(&mut self, controllers: &Arc<Controllers>, id: VolumeId, order: Order) -> Errand {
+        let turns = self.turns.entry(order.host);
+        let turns = turns.or_insert_with(|| Arc::new(Semaphore::new(TURNS))).clone();
+        let turns = waits_for_turn(&order).then_some(turns);
+        let task = tokio::spawn(carry_out(Arc::clone(controllers), id, order.clone(), turns));
+        Errand { order, task }
+    }
+}
+
+/// Whether somebody would do this at once, if the volume is idle.
+pub(crate) fn is_possible(fleet: &Fleet, volume: &Volume, work: &VolumeWork) -> bool {
+    let (work, since, state) = (work.clone(), Timestamp(0), JobState::Going { permille: 0 });
+    let job = Some(VolumeJob { work, since, state });
+    order(fleet, &Volume { job, ..volume.clone() }, None).is_some()
+}
+
+/// `None`: not now. `before` did it until now.
+fn order(fleet: &Fleet, volume: &Volume, before: Option<HostId>) -> Option<Order> {
+    let job = volume.job.as_ref().filter(|job| job.state.goes_on())?;
+    if fleet.roll_call().is_some() {
+        return None;
+    }
+    let cancelled = job.state == JobState::Cancelled;
+    let needs = Needs::of(volume.datastore()?, &job.work);
+    // These open no disk that anybody can have.
+    let apart = matches!(
+        job.work,
+        VolumeWork::Verify { .. } | VolumeWork::Clear { .. } | VolumeWork::DropBackup { .. }
+    );
+    // These only read it.
+    let beside_readers = matches!(job.work, VolumeWork::BackUp { .. })
+        || cancelled && matches!(job.work, VolumeWork::Move { .. });
+    let mut writer = None;
+    for (vm, writes) in fleet.volume_holders(volume.id).filter(|_| !apart) {
+        // One that waits for it or starts with it is not to wait for this.
+        let VmState::Running { host, .. } = &vm.state else { return None };
+        if writes {
+            writer = Some((*host, (vm.id, vm.epoch)));
+        } else if !beside_readers {
+            return None;
+        }
+    }
+    let (host, holder) = match writer {
+        Some((host, holder)) => {
+            (fleet.host(host).filter(|host| is_connected(host))?.id, Some(holder))
+        }
+        None => {
+            let host = needs.host(fleet, volume.id, before);
+            // What is to end may wait for something that is gone for good.
+            let any = || needs.of_an_end().host(fleet, volume.id, before);
+            (host.or_else(|| cancelled.then(any).flatten())?, None)
+        }
+    };
+    Some(Order {
+        since: job.since,
+        work: job.work.clone(),
+        cancelled,
+        epoch: if apart { Epoch(0) } else { volume.epoch },
+        host,
+        holder,
+    })
+}
+
+/// What a host must have for a job of a volume that no machine writes.
+struct Needs<'a> {
+    /// The volume's own first, if its disk is needed.
+    datastores: Vec<DatastoreId>,
+    store: Option<&'a str>,
+}
+
+impl<'a> Needs<'a> {
+    fn of(place: DatastoreId, work: &'a VolumeWork) -> Needs<'a> {
+        let (datastores, store) = match work {
+            VolumeWork::Snapshot { .. }
+            | VolumeWork::DropSnapshot { .. }
+            | VolumeWork::Revert { .. } => (vec![place], None),
+            // A removal leaves the disk alone, and has its turn beside it.
+            VolumeWork::BackUp { store, .. }
+            | VolumeWork::Restore { store, .. }
+            | VolumeWork::DropBackup { store, .. } => (vec![place], Some(store.as_str())),
+            VolumeWork::Verify { store, .. } => (Vec::new(), Some(store.as_str())),
+            VolumeWork::Move { to } => (vec![place, *to], None),
+            VolumeWork::Clear { datastore, end: _ } => (vec![*datastore], None),
+        };
+        Needs { datastores, store }
+    }
+
+    /// Whoever reaches the disk can say that nothing more is done to it.
+    fn of_an_end(&self) -> Needs<'a> {
+        Needs { datastores: self.datastores.iter().copied().take(1).collect(), store: None }
+    }
+
+    /// The one of before if it will do; else volumes are spread over all that will.
+    fn host(&self, fleet: &Fleet, volume: VolumeId, before: Option<HostId>) -> Option<HostId> {
+        let will_do = |host: &&Host| {
+            is_connected(host)
+                && host.facts.knows_volumes()
+                && self.datastores.iter().all(|id| host.facts.datastores.contains_key(id))
+                && self.store.is_none_or(|store| host.facts.has_backup_store(store))
+        };
+        if let Some(host) = before.and_then(|id| fleet.host(id)).filter(will_do) {
+            return Some(host.id);
+        }
+        let hosts: Vec<HostId> = fleet.hosts().filter(will_do).map(|host| host.id).collect();
+        let number: usize = volume.as_bytes().iter().map(|byte| usize::from(*byte)).sum();
+        hosts.get(number.checked_rem(hosts.len())?).copied()
+    }
+}
+
+/// What reads or writes whole disks does; to end it takes no time.
+fn waits_for_turn(order: &Order) -> bool {
+    match order.work {
+        VolumeWork::BackUp { .. }
+        | VolumeWork::Restore { .. }
+        | VolumeWork::Verify { .. }
+        | VolumeWork::Move { .. } => !order.cancelled,
+        VolumeWork::Snapshot { .. }
+        | VolumeWork::DropSnapshot { .. }
+        | VolumeWork::Revert { .. }
+        | VolumeWork::Clear { .. }
+        | VolumeWork::DropBackup { .. } => false,
+    }
+}
+
+fn is_connected(host: &Host) -> bool {
+    matches!(host.state, HostState::Connected { .. })
+}
+
+/// Why an attempt at a job failed. The job is retried.
+#[derive(Debug, thiserror::Error)]
+enum JobError {
+    #[error(transparent)]
+    Read(#[from] ReadError),
+    #[error(transparent)]
+    Stream(#[from] StreamError),
+    #[error(transparent)]
+    Submit(#[from] SubmitError),
+}
+
+/// Until the job's end is recorded, or it is not to be done like this any more.
+async fn carry_out(
+    controllers: Arc<Controllers>,
+    id: VolumeId,
+    order: Order,
+    turns: Option<Arc<Semaphore>>,
+) {
+    let work = order.work.name();
+    let pause = if matches!(order.work, VolumeWork::Clear { .. }) { CLEAR_AGAIN } else { AGAIN };
+    loop {
+        let turn = match &turns {
+            Some(turns) => turns.acquire().await.ok(),
+            None => None,
+        };
+        let Err(error) = have_done(&controllers, id, &order).await else { return };
+        drop(turn);
+        controllers.metrics.volume_job(work, "again");
+        tracing::warn!(%error, volume = %id, work, "a volume's job is not done; it is asked for again");
+        tokio::time::sleep(pause).await;
+    }
+}
+
+async fn have_done(controllers: &Controllers, id: VolumeId, order: &Order) -> Result<(), JobError> {
+    let fleet = controllers.scheduler.read(Consistency::Linearizable).await?.fleet;
+    let volume = fleet
+        .volume(id)
+        .filter(|volume| self::order(&fleet, volume, Some(order.host)).as_ref() == Some(order));
+    let (Some(volume), Some(host)) = (volume, fleet.host(order.host)) else { return Ok(()) };
+    let Some(request) = request(volume, order) else { return Ok(()) };
+    let (_open, mut receiver) = controllers.streams.open(host, request).await?.split();
+    let confused = || StreamError::Confused(host.facts.name.clone());
+    let (mut report, mut told) = (Vec::new(), Progress::begin());
+    while let Some(piece) = receiver.next().await? {
+        if let Piece::Progress { current, total, .. } = piece {
+            if let Some(permille) = told.next(current, total, Instant::now()) {
+                let state = JobState::Going { permille };
+                let report = Box::new(JobReport { state, snapshots: None });
+                let tell = CommandBody::TellVolumeJob { id, since: order.since, report };
+                if let Err(error) = submit_own(controllers, tell).await {
+                    // Hours of work are not to be lost for this.
+                    tracing::debug!(%error, volume = %id, "a job's progress is not recorded");
+                }
+            }
+        } else if let Piece::Output { data, .. } = piece
+            && report.len() + data.len() <= REPORT_MAX
+        {
+            report.extend_from_slice(&data);
+        } else {
+            return Err(confused().into());
+        }
+    }
+    let report: JobReport = codec::decode(&report, REPORT_MAX).map_err(|_| confused())?;
+    let outcome = match report.state {
+        JobState::Done { .. } => "done",
+        JobState::Failed { .. } => "failed",
+        JobState::Going { .. } | JobState::Cancelled => return Err(confused().into()),
+    };
+    let tell = CommandBody::TellVolumeJob { id, since: order.since, report: Box::new(report) };
+    submit_once(controllers, Some(key_of_end(id, order)), tell).await?;
+    controllers.metrics.volume_job(order.work.name(), outcome);
+    Ok(())
+}
+
+/// A move and the clean-up that follows it are one job to the fleet. The move's end, told twice by two leaders,
+/// is not to be taken for that of the other.
+fn key_of_end(id: VolumeId, order: &Order) -> IdempotencyKey {
+    let end = Sha256::new()
+        .chain_update(id.as_bytes())
+        .chain_update(order.since.0.to_be_bytes())
+        .chain_update(order.work.name())
+        .finalize();
+    let mut key = [0; 16];
+    key.copy_from_slice(&end[..16]);
+    IdempotencyKey::from_bytes(key)
+}
+
+fn request(volume: &Volume, order: &Order) -> Option<StreamRequest> {
+    let VolumePlace::Disk { datastore: place, folder } = &volume.place else { return None };
+    // The host need not reach any other than the one that is cleared.
+    let datastore =
+        if let VolumeWork::Clear { datastore, .. } = order.work { datastore } else { *place };
+    let ask = VolumeAsk::Work { volume: Box::new(volume.clone()), holder: order.holder };
+    Some(StreamRequest::Volumes { datastore, folder: folder.clone(), ask })
+}
+
+/// What of a job's progress is worth a command.
+struct Progress {
+    told: u16,
+    at: Instant,
+}
+
+impl Progress {
+    fn begin() -> Progress {
+        Progress { told: 0, at: Instant::now() }
+    }
+
+    fn next(&mut self, current: Bytes, total: Bytes, now: Instant) -> Option<u16> {
+        let permille = (u128::from(current.0) * 1000).checked_div(u128::from(total.0))?;
+        let permille = u16::try_from(permille.min(1000)).ok()?;
+        if permille < self.told + TELL_PERMILLE || now < self.at + TELL_EVERY {
+            return None;
+        }
+        *self = Progress { told: permille, at: now };
+        Some(permille)
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,99 @@
+//! Disks of removed volumes, deleted by a node that reaches them. Now and then the leader's replica sees to
+//! it, and whichever took a volume away does at once.
+//!
+//! Promises: a volume is charged until a node has said that nothing is left of it. What is to go is read from a
+//! fleet that holds everything acknowledged before, for its files may have been given to somebody since; while a
+//! restored cell waits for its hosts, nothing is deleted. What a datastore refuses or does not answer is asked
+//! for again, and keeps the others waiting for one round at most.
+
+use super::{Controllers, host_on, leads, submit_own};
+use crate::listener::stopped;
+use crate::streams::StreamError;
+use berth_model::command::CommandBody;
+use berth_model::stream::{StreamRequest, VolumeAsk};
+use berth_model::{DatastoreId, Host, Volume, VolumePlace, VolumeState};
+use berth_scheduler::Consistency;
+use futures_util::future::join_all;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Between two looks of the leader.
+const PERIOD: Duration = Duration::from_secs(10);
+
+/// Runs until the endpoint stops.
+pub async fn run(controllers: Arc<Controllers>) {
+    loop {
+        let round = async {
+            let told = tokio::select! {
+                () = controllers.removals.notified() => true,
+                () = tokio::time::sleep(PERIOD) => false,
+            };
+            if told || leads(&controllers) {
+                remove_all(&controllers).await;
+            }
+        };
+        tokio::select! {
+            () = stopped(controllers.stop.clone()) => return,
+            () = round => {}
+        }
+    }
+}
+
+async fn remove_all(controllers: &Controllers) {
+    let reading = match controllers.scheduler.read(Consistency::Linearizable).await {
+        Ok(reading) => reading,
+        Err(error) => {
+            tracing::debug!(%error, "disks of removed volumes wait for a leader");
+            return;
+        }
+    };
+    let fleet = &reading.fleet;
+    if fleet.roll_call().is_some() {
+        return;
+    }
+    let mut removed: BTreeMap<DatastoreId, Vec<(&Volume, &str)>> = BTreeMap::new();
+    // What a job may still write is deleted after it.
+    let is_left =
+        |volume: &&Volume| volume.state == VolumeState::Removing && volume.work().is_none();
+    for volume in fleet.volumes().filter(is_left) {
+        if let VolumePlace::Disk { datastore, folder } = &volume.place {
+            removed.entry(*datastore).or_default().push((volume, folder));
+        }
+    }
+    let rounds = removed.into_iter().filter_map(|(datastore, volumes)| {
+        let host = host_on(fleet, datastore)?;
+        Some(remove_on(controllers, host, datastore, volumes))
+    });
+    join_all(rounds).await;
+}
+
+async fn remove_on(
+    controllers: &Controllers,
+    host: &Host,
+    datastore: DatastoreId,
+    volumes: Vec<(&Volume, &str)>,
+) {
+    for (volume, folder) in volumes {
+        let (folder, id) = (folder.to_owned(), volume.id);
+        let ask = VolumeAsk::Remove { volume: id, epoch: volume.epoch };
+        let request = StreamRequest::Volumes { datastore, folder, ask };
+        match controllers.streams.carry_out(host, request).await {
+            Ok(()) => forget(controllers, volume).await,
+            Err(error) => {
+                tracing::warn!(%error, volume = %id, "the disk of a removed volume is still there");
+                // This one may be refused for itself; where nobody answers, the next would wait too.
+                if !matches!(error, StreamError::Refused(_) | StreamError::Failed(_)) {
+                    return;
+                }
+            }
+        }
+    }
+}
+
+async fn forget(controllers: &Controllers, volume: &Volume) {
+    if let Err(error) = submit_own(controllers, CommandBody::VolumeGone { id: volume.id }).await {
+        // The next round finds that nothing is left.
+        tracing::debug!(%error, volume = %volume.id, "it is not recorded that a volume's disk is gone");
+    }
+}

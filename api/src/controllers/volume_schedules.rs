@@ -1,0 +1,165 @@
+//! What schedules want done: now and then the leader's replica starts the jobs that are due.
+//!
+//! Promises: a volume is late by one look at most, or by what goes on; of several schedules, the one that has
+//! waited longest is next, and one whose wish comes to nothing holds up no other. Nothing is begun that would
+//! only keep people from the volume. Does not: make up for times that were missed, nor take away what a
+//! schedule made: each job does that for its own series.
+
+use super::volume_jobs::is_possible;
+use super::{Controllers, leads, submit_own};
+use crate::clock;
+use crate::listener::stopped;
+use berth_model::command::CommandBody;
+use berth_model::volume::series;
+use berth_model::{JobState, Timestamp, Volume, VolumeId, VolumeSchedule, VolumeState, VolumeWork};
+use berth_scheduler::{Consistency, Fleet, SubmitError};
+use chrono::DateTime;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Between two looks.
+const PERIOD: Duration = Duration::from_secs(30);
+const MINUTE_MS: u64 = 60_000;
+/// From the beginning of a job that failed to the next by a schedule, and from a refusal to the next try.
+const AFTER_FAILURE_MS: u64 = 15 * MINUTE_MS;
+
+/// When this replica last asked for what a schedule, by its name, wants of a volume.
+type Asked = BTreeMap<(VolumeId, String), Timestamp>;
+
+/// Runs until the endpoint stops.
+pub(in crate::controllers) async fn run(controllers: Arc<Controllers>) {
+    let mut asked = Asked::new();
+    loop {
+        tokio::select! {
+            () = stopped(controllers.stop.clone()) => return,
+            () = tokio::time::sleep(PERIOD) => {}
+        }
+        if leads(&controllers) {
+            start_due(&controllers, &mut asked).await;
+        } else {
+            controllers.metrics.volumes_overdue.set(0);
+        }
+    }
+}
+
+/// `nightly-20261217T084123Z`
+pub(crate) fn name_at(series: &str, now: Timestamp) -> String {
+    let time = i64::try_from(now.0).ok().and_then(DateTime::from_timestamp_millis);
+    format!("{series}-{}", time.unwrap_or_default().format("%Y%m%dT%H%M%SZ"))
+}
+
+async fn start_due(controllers: &Controllers, asked: &mut Asked) {
+    let reading = match controllers.scheduler.read(Consistency::Linearizable).await {
+        Ok(reading) => reading,
+        Err(error) => {
+            tracing::debug!(%error, "schedules of volumes wait for a leader");
+            return;
+        }
+    };
+    let (fleet, now) = (&reading.fleet, clock::now());
+    controllers.metrics.volumes_overdue.set(i64::try_from(overdue(fleet, now)).unwrap_or(i64::MAX));
+    asked.retain(|(id, name), _| {
+        let volume = fleet.volume(*id);
+        volume.is_some_and(|volume| fleet.volume_schedule(volume.endpoint(), name).is_some())
+    });
+    for ((id, schedule), work) in due(fleet, asked, now) {
+        let name = work.name();
+        let start = CommandBody::StartVolumeJob { id, work: Box::new(work) };
+        match submit_own(controllers, start).await {
+            Ok(()) => {}
+            Err(SubmitError::Rejected(refusal)) => {
+                tracing::warn!(%refusal, volume = %id, schedule, "a {name} is due, and is refused");
+            }
+            // Of the cell's own trouble the next would hear, too.
+            Err(error) => {
+                tracing::debug!(%error, "schedules of volumes wait for the cell");
+                return;
+            }
+        }
+        asked.insert((id, schedule), now);
+    }
+}
+
+/// What schedules want done now, each with its name.
+fn due(fleet: &Fleet, asked: &Asked, now: Timestamp) -> Vec<((VolumeId, String), VolumeWork)> {
+    let mut due: BTreeMap<VolumeId, (Timestamp, &str, VolumeWork)> = BTreeMap::new();
+    if fleet.roll_call().is_some() {
+        return Vec::new();
+    }
+    for (volume, name, schedule) in scheduled(fleet) {
+        let turn = turn(volume, name, schedule, asked);
+        let waits_longer = due.get(&volume.id).is_none_or(|(other, _, _)| turn < *other);
+        if turn <= now && volume.work().is_none() && !failed_lately(volume, now) && waits_longer {
+            let work = work(schedule, name_at(name, now));
+            if is_possible(fleet, volume, &work) {
+                due.insert(volume.id, (turn, name, work));
+            }
+        }
+    }
+    due.into_iter().map(|(id, (_, name, work))| ((id, name.to_owned()), work)).collect()
+}
+
+/// From when on it may be asked for. Where it was asked for in vain, others come first.
+fn turn(volume: &Volume, name: &str, schedule: &VolumeSchedule, asked: &Asked) -> Timestamp {
+    let since = due_since(volume, name, schedule);
+    match asked.get(&(volume.id, name.to_owned())) {
+        Some(asked) if since <= *asked => Timestamp(asked.0.saturating_add(AFTER_FAILURE_MS)),
+        Some(_) | None => since,
+    }
+}
+
+/// How many volumes wait for longer than the time between two.
+fn overdue(fleet: &Fleet, now: Timestamp) -> usize {
+    let late = scheduled(fleet).filter(|(volume, name, schedule)| {
+        let late_ms = now.0.saturating_sub(due_since(volume, name, schedule).0);
+        late_ms > every_ms(schedule)
+    });
+    late.map(|(volume, _, _)| volume.id).collect::<BTreeSet<VolumeId>>().len()
+}
+
+/// Each volume that has something to keep, with each schedule that speaks of it.
+fn scheduled(fleet: &Fleet) -> impl Iterator<Item = (&Volume, &str, &VolumeSchedule)> {
+    fleet.volume_schedules().flat_map(move |(endpoint, name, schedule)| {
+        let volumes = fleet.volumes_of(endpoint).filter(move |volume| {
+            volume.state == VolumeState::Ready
+                && volume.datastore().is_some()
+                && schedule.selector.matches(&volume.meta.labels)
+        });
+        volumes.map(move |volume| (volume, name, schedule))
+    })
+}
+
+/// A volume of which none was made yet waits since it was created.
+fn due_since(volume: &Volume, name: &str, schedule: &VolumeSchedule) -> Timestamp {
+    let newest = match &schedule.store {
+        Some(store) => volume.backups.get(&format!("{store}/{name}")).copied(),
+        None => {
+            let own = volume.snapshots.iter().filter(|one| series(&one.name) == Some(name));
+            own.map(|snapshot| snapshot.taken_at).max()
+        }
+    };
+    newest.map_or(volume.meta.created_at, |at| Timestamp(at.0.saturating_add(every_ms(schedule))))
+}
+
+fn every_ms(schedule: &VolumeSchedule) -> u64 {
+    u64::from(schedule.every_minutes) * MINUTE_MS
+}
+
+fn failed_lately(volume: &Volume, now: Timestamp) -> bool {
+    volume.job.as_ref().is_some_and(|job| {
+        matches!(job.state, JobState::Failed { .. })
+            && now.0 < job.since.0.saturating_add(AFTER_FAILURE_MS)
+    })
+}
+
+fn work(schedule: &VolumeSchedule, name: String) -> VolumeWork {
+    let keep = schedule.keep;
+    match &schedule.store {
+        Some(store) => VolumeWork::BackUp { store: store.clone(), name, keep },
+        None => VolumeWork::Snapshot { name, keep },
+    }
+}
+
+#[cfg(test)]
+mod tests;

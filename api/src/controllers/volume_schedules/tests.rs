@@ -1,0 +1,136 @@
+//! What is due, and what is late.
+
+use super::super::testing::*;
+use super::*;
+use berth_model::placement::rule::{Selector, Term};
+use berth_model::{JobReport, VolumeSnapshot};
+
+const HOUR: u64 = 60 * MINUTE_MS;
+
+fn hourly(cell: &mut Cell, name: &str, app: &str, store: Option<&str>) {
+    let term = Term::In("app".to_owned(), [app.to_owned()].into());
+    let schedule = VolumeSchedule {
+        selector: Selector { terms: vec![term] },
+        every_minutes: 60,
+        keep: 2,
+        store: store.map(str::to_owned),
+    };
+    let (endpoint, name) = (ENDPOINT, name.to_owned());
+    let schedule = Some(Box::new(schedule));
+    cell.apply(CommandBody::SetVolumeSchedule { endpoint, name, schedule });
+}
+
+/// With a volume whose disk is there, and one that no start has made yet.
+fn cell() -> Cell {
+    let mut cell = Cell::new(1);
+    cell.create_volume(2);
+    cell.wait_with_volume(1, true);
+    cell.run(1, 1);
+    cell
+}
+
+/// Names of what is due so long after the cell's time, by volume.
+fn check(cell: &Cell, later: u64) -> Vec<(VolumeId, String)> {
+    check_after(cell, &Asked::new(), later)
+}
+
+/// The same, where this was asked for before.
+fn check_after(cell: &Cell, asked: &Asked, later: u64) -> Vec<(VolumeId, String)> {
+    let due = due(&cell.fleet, asked, Timestamp(cell.time + later)).into_iter();
+    due.map(|((id, schedule), work)| {
+        let (VolumeWork::Snapshot { name, keep: 2 } | VolumeWork::BackUp { name, keep: 2, .. }) =
+            work
+        else {
+            panic!("{id} is to be kept twice")
+        };
+        assert_eq!(series(&name), Some(schedule.as_str()));
+        (id, schedule)
+    })
+    .collect()
+}
+
+#[test]
+fn names_tell_the_series_and_the_time() {
+    let name = name_at("nightly", Timestamp(1_797_496_883_999));
+    assert_eq!(name, "nightly-20261217T084123Z");
+    assert_eq!(series(&name), Some("nightly"));
+}
+
+#[test]
+fn what_is_selected_and_idle_is_due_once_the_time_is_over() {
+    let mut cell = cell();
+    hourly(&mut cell, "hourly", "db", None);
+    hourly(&mut cell, "others", "web", None);
+    let first = vec![(volume_id(1), "hourly".to_owned())];
+    assert_eq!(check(&cell, 0), first);
+    let ((id, _), work) = due(&cell.fleet, &Asked::new(), Timestamp(cell.time)).remove(0);
+    let VolumeWork::Snapshot { name, .. } = work.clone() else { panic!("a snapshot") };
+    cell.apply(CommandBody::StartVolumeJob { id, work: Box::new(work) });
+    assert!(check(&cell, HOUR).is_empty(), "it goes on");
+
+    let since = cell.volume().job.as_ref().unwrap().since;
+    let snapshots = Some(vec![VolumeSnapshot { name, taken_at: since }]);
+    let report = Box::new(JobReport { state: JobState::Done { note: String::new() }, snapshots });
+    cell.apply(CommandBody::TellVolumeJob { id, since, report });
+    assert!(check(&cell, HOUR - 10).is_empty());
+    assert_eq!(check(&cell, HOUR), first);
+    let late = |later| overdue(&cell.fleet, Timestamp(cell.time + later));
+    assert_eq!((late(2 * HOUR - 10), late(2 * HOUR + 10)), (0, 1));
+}
+
+#[test]
+fn a_volume_is_served_for_as_long_as_it_has_the_labels() {
+    let mut cell = cell();
+    hourly(&mut cell, "a", "web", None);
+    assert!(check(&cell, 0).is_empty());
+    for (app, served) in [("web", 1), ("db", 0)] {
+        let labels = BTreeMap::from([("app".to_owned(), app.to_owned())]);
+        cell.apply(CommandBody::LabelVolume { id: volume_id(1), labels });
+        assert_eq!(check(&cell, 0).len(), served, "{app}");
+    }
+}
+
+#[test]
+fn after_a_failure_there_is_a_pause_and_of_several_the_oldest_wish_is_next() {
+    let mut cell = cell();
+    hourly(&mut cell, "a", "db", None);
+    hourly(&mut cell, "b", "db", Some("vault"));
+    assert_eq!(check(&cell, 0), [(volume_id(1), "a".to_owned())]);
+    let name = name_at("b", Timestamp(cell.time));
+    cell.begin(VolumeWork::BackUp { store: "vault".to_owned(), name, keep: 2 });
+    cell.tell(JobState::Failed { why: "the store is full".to_owned() });
+    assert!(check(&cell, 0).is_empty());
+    assert_eq!(check(&cell, AFTER_FAILURE_MS).len(), 1);
+
+    let name = name_at("b", Timestamp(cell.time));
+    cell.begin(VolumeWork::BackUp { store: "vault".to_owned(), name, keep: 2 });
+    cell.done();
+    // Of series `a` there is none yet.
+    assert_eq!(check(&cell, 2 * HOUR), [(volume_id(1), "a".to_owned())]);
+}
+
+#[test]
+fn a_wish_that_comes_to_nothing_holds_up_no_other() {
+    let mut cell = cell();
+    hourly(&mut cell, "a", "db", None);
+    hourly(&mut cell, "b", "db", Some("vault"));
+    let wish = |name: &str| (volume_id(1), name.to_owned());
+    let mut asked = Asked::from([(wish("a"), Timestamp(cell.time))]);
+    assert_eq!(check_after(&cell, &asked, 1), [wish("b")]);
+    asked.insert(wish("b"), Timestamp(cell.time + 1));
+    assert!(check_after(&cell, &asked, 2).is_empty(), "both have a pause");
+    assert_eq!(check_after(&cell, &asked, AFTER_FAILURE_MS + 1), [wish("a")]);
+}
+
+#[test]
+fn nothing_is_begun_that_nobody_could_do() {
+    let mut cell = Cell::new(1);
+    cell.wait_with_volume(1, false);
+    cell.run(1, 1);
+    hourly(&mut cell, "a", "db", None);
+    hourly(&mut cell, "b", "db", Some("other"));
+    assert!(check(&cell, 0).is_empty(), "a reader has it, and no host has the store");
+    assert_eq!(overdue(&cell.fleet, Timestamp(cell.time + 2 * HOUR)), 1);
+    hourly(&mut cell, "c", "db", Some("vault"));
+    assert_eq!(check(&cell, 0), [(volume_id(1), "c".to_owned())]);
+}

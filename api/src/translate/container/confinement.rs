@@ -1,0 +1,253 @@
+//! What a create request asks of the container VM's own kernel: `--cap-add`, `--ulimit`, `--sysctl`,
+//! `--security-opt` and their kin.
+
+use super::request::HostConfig;
+use super::tmpfs;
+use crate::translate::Invalid;
+use berth_model::Confinement;
+use berth_model::container::confinement::{Ulimit, UlimitResource};
+use berth_model::guest::Capabilities;
+use serde::Deserialize;
+use std::collections::BTreeMap;
+
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct UlimitWish {
+    pub name: String,
+    pub soft: i64,
+    pub hard: i64,
+}
+
+pub fn read(host: &HostConfig) -> Result<Confinement, Invalid> {
+    let security = security(host.security_opt.as_deref().unwrap_or_default())?;
+    let score = host.oom_score_adj.unwrap_or(0);
+    let oom_score_adjustment = i16::try_from(score)
+        .ok()
+        .filter(|score| (-1000..=1000).contains(score))
+        .ok_or_else(|| {
+            Invalid::bad(format!("Invalid value {score}, range for oom score adj is [-1000, 1000]"))
+        })?;
+    for path in host.masked_paths.iter().chain(&host.readonly_paths).flatten() {
+        if !path.starts_with('/') || path.contains('\0') {
+            return Err(Invalid::bad(format!("{path:?} is not an absolute path")));
+        }
+    }
+    Ok(Confinement {
+        capabilities: capabilities(
+            host.cap_add.as_deref().unwrap_or_default(),
+            host.cap_drop.as_deref().unwrap_or_default(),
+        )?,
+        no_new_privileges: security,
+        groups: host.group_add.clone().unwrap_or_default(),
+        ulimits: host.ulimits.iter().flatten().map(ulimit).collect::<Result<_, _>>()?,
+        sysctls: sysctls(host)?,
+        oom_score_adjustment,
+        pids_limit: pids_limit(host.pids_limit),
+        cpus: cpus(host.cpuset_cpus.as_deref().unwrap_or_default())?,
+        tmpfs: tmpfs::read(host)?,
+        read_only_root: host.readonly_rootfs.unwrap_or(false),
+        masked_paths: host.masked_paths.clone(),
+        read_only_paths: host.readonly_paths.clone(),
+        dns_options: words("DnsOptions", host.dns_options.clone().unwrap_or_default())?,
+        init: host.init.unwrap_or(false),
+    })
+}
+
+/// 0 and -1 are no limit.
+pub fn pids_limit(limit: Option<i64>) -> Option<u64> {
+    limit.and_then(|limit| u64::try_from(limit).ok()).filter(|limit| *limit > 0)
+}
+
+/// As the engine reckons: `ALL` in one list makes the other the exceptions, and what is both dropped
+/// and added is there.
+fn capabilities(adds: &[String], drops: &[String]) -> Result<Capabilities, Invalid> {
+    let read = |list: &str, names: &[String]| -> Result<(bool, Capabilities), Invalid> {
+        let (mut all, mut set) = (false, Capabilities::NONE);
+        for name in names {
+            if name.eq_ignore_ascii_case("all") {
+                all = true;
+                continue;
+            }
+            let one = Capabilities::named(name).ok_or_else(|| {
+                Invalid::bad(format!("invalid {list}: unknown capability: {name:?}"))
+            })?;
+            set = set.with(one);
+        }
+        Ok((all, set))
+    };
+    let (add_all, added) = read("CapAdd", adds)?;
+    let (drop_all, dropped) = read("CapDrop", drops)?;
+    Ok(match (add_all, drop_all) {
+        (true, _) => Capabilities::ALL.without(dropped),
+        (false, true) => added,
+        (false, false) => Capabilities::DOCKER_DEFAULT.without(dropped).with(added),
+    })
+}
+
+/// Whether new privileges are ruled out. What would loosen a filter that is not there is true
+/// already; what would set one is refused.
+fn security(options: &[String]) -> Result<bool, Invalid> {
+    let mut no_new_privileges = false;
+    for option in options {
+        let (name, value) = option.split_once(['=', ':']).unwrap_or((option.as_str(), ""));
+        match (name, value) {
+            ("no-new-privileges", "" | "true") => no_new_privileges = true,
+            ("no-new-privileges", "false") => no_new_privileges = false,
+            ("seccomp" | "apparmor", "unconfined") | ("label", "disable") => {}
+            ("seccomp" | "apparmor" | "label", _) => {
+                return Err(Invalid::bad(format!(
+                    "HostConfig.SecurityOpt {name} is refused: the kernel of a container VM is its \
+                     own and has no {name} profiles; drop capabilities with --cap-drop instead"
+                )));
+            }
+            _ => return Err(Invalid::bad(format!("invalid --security-opt 2: {option:?}"))),
+        }
+    }
+    Ok(no_new_privileges)
+}
+
+fn ulimit(wish: &UlimitWish) -> Result<Ulimit, Invalid> {
+    let known = UlimitResource::ALL.iter().find(|(name, _)| *name == wish.name);
+    let (_, resource) =
+        known.ok_or_else(|| Invalid::bad(format!("invalid ulimit type: {}", wish.name)))?;
+    // -1 is without limit.
+    let limit = |value: i64| u64::try_from(value).ok();
+    let (soft, hard) = (limit(wish.soft), limit(wish.hard));
+    if hard.is_some_and(|hard| soft.is_none_or(|soft| soft > hard)) {
+        return Err(Invalid::bad(format!(
+            "ulimit soft limit must be less than or equal to hard limit: {} > {}",
+            wish.soft, wish.hard
+        )));
+    }
+    Ok(Ulimit { resource: *resource, soft, hard })
+}
+
+/// The kernel is the container's own, so that its swappiness is a setting like others.
+const SWAPPINESS: &str = "vm.swappiness";
+
+fn sysctls(host: &HostConfig) -> Result<BTreeMap<String, String>, Invalid> {
+    let mut asked = host.sysctls.clone().unwrap_or_default();
+    match host.memory_swappiness {
+        None | Some(-1) => {}
+        Some(value @ 0..=100) => {
+            asked.entry(SWAPPINESS.to_owned()).or_insert_with(|| value.to_string());
+        }
+        Some(value) => {
+            return Err(Invalid::bad(format!(
+                "Invalid value: {value}, valid memory swappiness range is 0-100"
+            )));
+        }
+    }
+    for (name, value) in &asked {
+        let part = |part: &str| {
+            !part.is_empty()
+                && part.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_-".contains(&byte))
+        };
+        if !name.split('.').all(part) || !name.contains('.') || value.contains('\0') {
+            return Err(Invalid::bad(format!(
+                "sysctl {name:?} is no name of a setting; write it as net.core.somaxconn"
+            )));
+        }
+    }
+    Ok(asked)
+}
+
+/// A list as the kernel reads it: `0-2,4`. Which there are is known once the size is.
+pub fn cpus(list: &str) -> Result<String, Invalid> {
+    highest_cpu(list)?;
+    Ok(list.to_owned())
+}
+
+/// The highest number in such a list; `None` for an empty one.
+pub fn highest_cpu(list: &str) -> Result<Option<u64>, Invalid> {
+    let wrong = || Invalid::bad(format!("invalid value {list:?} for cpuset cpus"));
+    let mut highest = None;
+    for part in list.split(',').filter(|_| !list.is_empty()) {
+        let (first, last) = part.split_once('-').unwrap_or((part, part));
+        let number = |text: &str| text.parse::<u16>().map(u64::from).map_err(|_| wrong());
+        let (first, last) = (number(first)?, number(last)?);
+        if first > last {
+            return Err(wrong());
+        }
+        highest = highest.max(Some(last));
+    }
+    Ok(highest)
+}
+
+/// Each stands in a line of a file.
+fn words(name: &str, words: Vec<String>) -> Result<Vec<String>, Invalid> {
+    let broken = words.iter().find(|word| word.contains(|c: char| c.is_control()));
+    match broken {
+        Some(word) => Err(Invalid::bad(format!("{name}: {word:?} has characters of control"))),
+        None => Ok(words),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::request::CreateRequest;
+    use super::*;
+    use serde_json::{Value, json};
+
+    fn check(host: Value) -> Result<Confinement, String> {
+        let request =
+            CreateRequest::read(json!({"HostConfig": host})).map_err(|e| e.to_string())?;
+        read(&request.host_config.unwrap()).map_err(|invalid| invalid.to_string())
+    }
+
+    #[test]
+    fn capabilities_add_up_as_the_engine_reckons() {
+        let check = |add: &[&str], drop: &[&str]| {
+            check(json!({"CapAdd": add, "CapDrop": drop})).unwrap().capabilities
+        };
+        let named = |name| Capabilities::named(name).unwrap();
+        let default = Capabilities::DOCKER_DEFAULT;
+        assert_eq!(
+            check(&["sys_time"], &["CAP_CHOWN"]),
+            default.with(named("SYS_TIME")).without(named("CHOWN"))
+        );
+        assert_eq!(check(&["ALL"], &["CHOWN"]), Capabilities::ALL.without(named("CHOWN")));
+        assert_eq!(check(&["CHOWN"], &["all"]), named("CHOWN"));
+        let unknown = super::capabilities(&["FLY".into()], &[]).unwrap_err().to_string();
+        assert_eq!(unknown, "invalid CapAdd: unknown capability: \"FLY\"");
+    }
+
+    #[test]
+    fn security_options_are_true_or_refused() {
+        let option = |text: &str| check(json!({"SecurityOpt": [text]}));
+        assert!(option("no-new-privileges").unwrap().no_new_privileges);
+        assert!(!option("no-new-privileges:false").unwrap().no_new_privileges);
+        assert!(!option("seccomp=unconfined").unwrap().no_new_privileges);
+        assert!(option("seccomp={}").unwrap_err().contains("--cap-drop"));
+        assert!(option("frob").unwrap_err().starts_with("invalid --security-opt"));
+    }
+
+    #[test]
+    fn limits_and_settings_are_read_strictly() {
+        let ulimit = |name: &str, soft: i64, hard: i64| {
+            check(json!({"Ulimits": [{"Name": name, "Soft": soft, "Hard": hard}]}))
+        };
+        assert_eq!(ulimit("nofile", 10, -1).unwrap().ulimits[0].hard, None);
+        assert_eq!(ulimit("frob", 1, 1).unwrap_err(), "invalid ulimit type: frob");
+        assert!(ulimit("core", 2, 1).unwrap_err().contains("2 > 1"));
+        assert!(check(json!({"Sysctls": {"net.core.somaxconn": "1"}})).is_ok());
+        for name in ["x", "../x.y", "a..b", "a/b.c"] {
+            assert!(check(json!({"Sysctls": {name: "1"}})).is_err(), "{name}");
+        }
+        let swappiness = |value: i64| check(json!({"MemorySwappiness": value}));
+        assert_eq!(swappiness(40).unwrap().sysctls["vm.swappiness"], "40");
+        assert!(swappiness(-1).unwrap().sysctls.is_empty() && swappiness(101).is_err());
+        assert_eq!(check(json!({"PidsLimit": -1})).unwrap().pids_limit, None);
+        assert!(check(json!({"OomScoreAdj": 1001})).is_err());
+        assert_eq!(highest_cpu("0-2,4"), Ok(Some(4)));
+        for list in ["x", "2-1", "1,", "-1"] {
+            assert!(highest_cpu(list).is_err(), "{list}");
+        }
+    }
+
+    #[test]
+    fn an_empty_list_of_hidden_paths_hides_nothing() {
+        assert_eq!(check(json!({"MaskedPaths": []})).unwrap().masked_paths, Some(vec![]));
+        assert_eq!(check(json!({"MaskedPaths": null})).unwrap(), Confinement::default());
+    }
+}

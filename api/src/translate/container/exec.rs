@@ -1,0 +1,260 @@
+//! `docker exec`: the client's words merged with what its container has, and an exec shown as Docker
+//! does.
+
+use super::request::Words;
+use super::spec::environment;
+use crate::translate::Invalid;
+use berth_model::guest::{Capabilities, ProcessSpec, StartFailure, Stdio};
+use berth_model::{
+    ContainerId, ContainerVm, Deed, ExecId, ExecSpec, ExecStanding, ExecState, Happening, Named,
+};
+use serde::Deserialize;
+use serde_json::{Value, json};
+use std::collections::BTreeSet;
+
+/// The body of `POST /containers/{id}/exec`.
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct ExecCreate {
+    pub attach_stdin: Option<bool>,
+    pub attach_stdout: Option<bool>,
+    pub attach_stderr: Option<bool>,
+    pub console_size: Option<[u16; 2]>,
+    pub detach_keys: Option<String>,
+    pub tty: Option<bool>,
+    pub env: Option<Vec<String>>,
+    pub cmd: Option<Words>,
+    pub privileged: Option<bool>,
+    pub user: Option<String>,
+    pub working_dir: Option<String>,
+}
+
+/// The body of `POST /exec/{id}/start`.
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct ExecStart {
+    pub detach: Option<bool>,
+    pub tty: Option<bool>,
+    pub console_size: Option<[u16; 2]>,
+}
+
+/// Reads a checked body; what has the wrong type is named.
+pub fn read<T: serde::de::DeserializeOwned>(checked: Value) -> Result<T, Invalid> {
+    serde_json::from_value(checked).map_err(|error| Invalid::bad(format!("invalid JSON: {error}")))
+}
+
+/// What is to run, the container's own where the client says nothing.
+pub fn spec(create: ExecCreate, vm: &ContainerVm) -> Result<ExecSpec, Invalid> {
+    let own = &vm.spec;
+    let confinement = own.confinement();
+    let arguments = create.cmd.unwrap_or_default().0;
+    if arguments.is_empty() {
+        return Err(Invalid::bad("no exec command specified"));
+    }
+    let variables = create.env.unwrap_or_default();
+    if let Some(entry) = variables.iter().find(|entry| entry.is_empty() || entry.starts_with('=')) {
+        return Err(Invalid::bad(format!("invalid environment variable: {entry}")));
+    }
+    if arguments.iter().chain(&variables).any(|text| text.contains('\0')) {
+        return Err(Invalid::bad("an argument or variable holds a zero byte"));
+    }
+    let given = |text: Option<String>| text.filter(|text| !text.is_empty());
+    let privileged = create.privileged.unwrap_or(false);
+    let stdin = create.attach_stdin.unwrap_or(false);
+    let [rows, columns] = create.console_size.unwrap_or_default();
+    Ok(ExecSpec {
+        process: ProcessSpec {
+            arguments,
+            environment: environment(&own.environment, &variables),
+            working_directory: given(create.working_dir)
+                .unwrap_or_else(|| own.working_directory.clone()),
+            user: given(create.user).unwrap_or_else(|| own.user.clone()),
+            capabilities: if privileged { Capabilities::ALL } else { confinement.capabilities },
+            stdio: if create.tty.unwrap_or(false) {
+                Stdio::Terminal { stdin, rows, columns }
+            } else {
+                Stdio::Pipes { stdin }
+            },
+            groups: confinement.groups.clone(),
+            no_new_privileges: confinement.no_new_privileges,
+            ulimits: confinement.ulimits.clone(),
+            oom_score_adjustment: confinement.oom_score_adjustment,
+        },
+        privileged,
+        stdin,
+        stdout: create.attach_stdout.unwrap_or(false),
+        stderr: create.attach_stderr.unwrap_or(false),
+        detach_keys: create.detach_keys.unwrap_or_default(),
+    })
+}
+
+/// Its command line, as events show it.
+pub fn command(spec: &ExecSpec) -> String {
+    spec.process.arguments.join(" ")
+}
+
+/// Whether all output comes from a terminal, unframed.
+pub fn has_terminal(spec: &ExecSpec) -> bool {
+    matches!(spec.process.stdio, Stdio::Terminal { .. })
+}
+
+/// Engines of old had this code for whatever could not be executed, be it missing or forbidden.
+const NOT_EXECUTED: i32 = 126;
+
+/// The answer of `GET /exec/{id}/json`; `old` is for clients of those engines, before API 1.44.
+pub fn inspect(container: ContainerId, exec: ExecId, state: &ExecState, old: bool) -> Value {
+    let spec = &state.spec;
+    let (running, exit_code, pid) = match state.standing {
+        ExecStanding::Created => (false, None, 0),
+        ExecStanding::Starting => (true, None, 0),
+        ExecStanding::Running { pid } => (true, None, pid),
+        ExecStanding::Ended { pid: None, .. } if old => (false, Some(NOT_EXECUTED), 0),
+        ExecStanding::Ended { code, pid } => (false, Some(code), pid.unwrap_or(0)),
+    };
+    let (program, arguments) = match spec.process.arguments.split_first() {
+        Some((program, arguments)) => (program.as_str(), arguments),
+        None => ("", &[][..]),
+    };
+    json!({
+        "ID": exec.to_string(),
+        "Running": running,
+        "ExitCode": exit_code,
+        "ProcessConfig": {
+            "tty": has_terminal(spec),
+            "entrypoint": program,
+            "arguments": arguments,
+            "privileged": spec.privileged,
+            "user": spec.process.user,
+        },
+        "OpenStdin": spec.stdin,
+        "OpenStderr": spec.stderr,
+        "OpenStdout": spec.stdout,
+        "CanRemove": !running && exit_code.is_some(),
+        "ContainerID": container.to_string(),
+        "DetachKeys": spec.detach_keys,
+        "Pid": pid,
+    })
+}
+
+/// Those that go on in a container, as far as what happened is remembered; `null` if there are none.
+pub fn running<'a>(
+    container: ContainerId,
+    happenings: impl Iterator<Item = &'a Happening>,
+) -> Value {
+    let (mut begun, mut ended) = (Vec::new(), BTreeSet::new());
+    for Happening { told, .. } in happenings {
+        if !matches!(&told.subject, Named::Container { id, .. } if *id == container) {
+            continue;
+        }
+        if let Deed::ExecStarted { exec, .. } = &told.deed {
+            begun.push(*exec);
+        } else if let Deed::ExecEnded { exec, .. } = &told.deed {
+            // Which may be told before its start is.
+            ended.insert(*exec);
+        } else if told.deed == Deed::Started {
+            // None outlives its run.
+            begun.clear();
+        }
+    }
+    begun.retain(|exec| !ended.contains(exec));
+    if begun.is_empty() {
+        return Value::Null;
+    }
+    begun.iter().map(ToString::to_string).collect()
+}
+
+/// Why the process did not start, as clients know it.
+pub fn not_started(failure: &StartFailure) -> String {
+    format!(
+        "OCI runtime exec failed: exec failed: unable to start container process: {}: unknown",
+        failure.text
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::spec::Wanted;
+    use super::*;
+    use crate::translate::container::tests::{self, vm};
+    use berth_model::container::NetworkMode;
+    use berth_model::{EndpointId, Timestamp, Told};
+
+    fn check(body: Value) -> Result<ExecSpec, String> {
+        let wanted = Wanted {
+            environment: vec!["A=1".into(), "B=2".into()],
+            user: "app".into(),
+            working_directory: "/srv".into(),
+            ..Wanted::default()
+        };
+        let create = read(body).map_err(|invalid| invalid.to_string())?;
+        spec(create, &vm(tests::running(), wanted)).map_err(|invalid| invalid.to_string())
+    }
+
+    #[test]
+    fn an_exec_has_what_its_container_has_unless_it_says_otherwise() {
+        let plain = check(json!({"Cmd": ["id"], "AttachStdout": true})).unwrap();
+        assert_eq!(plain.process.user, "app");
+        assert_eq!(plain.process.working_directory, "/srv");
+        assert!(plain.process.environment.ends_with(&["A=1".into(), "B=2".into()]));
+        assert_eq!(plain.process.capabilities, Capabilities::DOCKER_DEFAULT);
+        let other = json!({
+            "Cmd": ["id"], "User": "0", "WorkingDir": "/", "Env": ["B=3"], "Privileged": true,
+            "Tty": true, "ConsoleSize": [24, 80], "AttachStdin": true,
+        });
+        let other = check(other).unwrap();
+        assert_eq!(
+            (other.process.user.as_str(), other.process.working_directory.as_str()),
+            ("0", "/")
+        );
+        assert!(other.process.environment.ends_with(&["A=1".into(), "B=3".into()]));
+        assert_eq!(other.process.capabilities, Capabilities::ALL);
+        let terminal = Stdio::Terminal { stdin: true, rows: 24, columns: 80 };
+        assert_eq!(other.process.stdio, terminal);
+    }
+
+    #[test]
+    fn what_cannot_run_is_refused() {
+        assert_eq!(check(json!({})).unwrap_err(), "no exec command specified");
+        assert!(check(json!({"Cmd": ["a"], "Env": ["=x"]})).unwrap_err().contains("=x"));
+        assert!(check(json!({"Cmd": ["a"], "Tty": "yes"})).unwrap_err().contains("invalid JSON"));
+    }
+
+    #[test]
+    fn those_go_on_that_began_in_this_run_and_have_not_ended() {
+        let (own, exec) = (ContainerId::from_bytes([1; 32]), |n| ExecId::from_bytes([n; 32]));
+        let happening = |id, deed| {
+            let subject = Named::Container {
+                id,
+                name: "web".to_owned(),
+                image: "busybox".to_owned(),
+                network: NetworkMode::Egress,
+                labels: Default::default(),
+            };
+            let endpoint = EndpointId::from_bytes([1; 16]);
+            Happening { index: 5, at: Timestamp(7), endpoint, told: Told { subject, deed } }
+        };
+        let began = |n| Deed::ExecStarted { exec: exec(n), command: "sh".to_owned() };
+        let ended = |n| Deed::ExecEnded { exec: exec(n), code: 0 };
+        let deeds = [began(1), Deed::Started, began(2), ended(2), ended(3), began(3), began(4)];
+        let mut all: Vec<Happening> = deeds.into_iter().map(|deed| happening(own, deed)).collect();
+        all.push(happening(ContainerId::from_bytes([2; 32]), began(5)));
+        assert_eq!(running(own, all.iter()), json!([exec(4).to_string()]));
+        assert_eq!(running(own, all[..6].iter()), Value::Null);
+    }
+
+    #[test]
+    fn an_exit_code_is_null_until_there_is_one() {
+        let spec = check(json!({"Cmd": ["sh", "-c", "x"]})).unwrap();
+        let show = |standing| {
+            let state = ExecState { spec: spec.clone(), standing };
+            inspect(ContainerId::from_bytes([1; 32]), ExecId::from_bytes([1; 32]), &state, true)
+        };
+        let running = show(ExecStanding::Running { pid: 7 });
+        assert_eq!((&running["ExitCode"], &running["Running"]), (&Value::Null, &json!(true)));
+        assert_eq!(running["ProcessConfig"]["entrypoint"], "sh");
+        let ended = show(ExecStanding::Ended { code: 3, pid: Some(7) });
+        assert_eq!((&ended["ExitCode"], &ended["Pid"]), (&json!(3), &json!(7)));
+        // What the client of an old engine expects of a missing program.
+        assert_eq!(show(ExecStanding::Ended { code: 127, pid: None })["ExitCode"], 126);
+    }
+}

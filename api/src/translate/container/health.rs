@@ -1,0 +1,176 @@
+//! Health checks: the client's over the image's, and how a container's health is shown.
+
+use crate::translate::{Invalid, time};
+use berth_model::container::health::{HealthCheck, HealthReport};
+use serde::{Deserialize, Deserializer, Serialize};
+use serde_json::{Value, json};
+
+/// As bodies and images have it; times in nanoseconds, 0 where nothing is said.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct HealthWish {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub test: Option<Vec<String>>,
+    #[serde(skip_serializing_if = "is_zero", deserialize_with = "or_zero")]
+    pub interval: i64,
+    #[serde(skip_serializing_if = "is_zero", deserialize_with = "or_zero")]
+    pub timeout: i64,
+    #[serde(skip_serializing_if = "is_zero", deserialize_with = "or_zero")]
+    pub start_period: i64,
+    #[serde(skip_serializing_if = "is_zero", deserialize_with = "or_zero")]
+    pub start_interval: i64,
+    #[serde(skip_serializing_if = "is_zero", deserialize_with = "or_zero")]
+    pub retries: i64,
+}
+
+#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde calls it with a reference")]
+fn is_zero(number: &i64) -> bool {
+    *number == 0
+}
+
+/// Clients send null for what they do not say.
+fn or_zero<'de, D: Deserializer<'de>>(deserializer: D) -> Result<i64, D::Error> {
+    Option::deserialize(deserializer).map(Option::unwrap_or_default)
+}
+
+const MS: i64 = 1_000_000;
+
+impl HealthWish {
+    /// What the client leaves out comes from the image.
+    pub fn over(self, image: Option<HealthWish>) -> HealthWish {
+        let image = image.unwrap_or_default();
+        let or = |own: i64, other: i64| if own == 0 { other } else { own };
+        HealthWish {
+            test: self.test.filter(|test| !test.is_empty()).or(image.test),
+            interval: or(self.interval, image.interval),
+            timeout: or(self.timeout, image.timeout),
+            start_period: or(self.start_period, image.start_period),
+            start_interval: or(self.start_interval, image.start_interval),
+            retries: or(self.retries, image.retries),
+        }
+    }
+
+    /// The word that says how the check is to be run, if it says nothing. The engine then runs none.
+    pub fn unknown_kind(&self) -> Option<&str> {
+        let kind = self.test.as_ref()?.first()?.as_str();
+        (!["NONE", "CMD", "CMD-SHELL"].contains(&kind)).then_some(kind)
+    }
+
+    /// What is to be run, if anything; `shell` runs a check that is one line of text.
+    pub fn check(&self, shell: &[String]) -> Result<Option<HealthCheck>, Invalid> {
+        let Some((kind, words)) = self.test.as_ref().and_then(|test| test.split_first()) else {
+            return Ok(None);
+        };
+        let command = match kind.as_str() {
+            "CMD" => words.to_vec(),
+            "CMD-SHELL" => shell.iter().chain(words).cloned().collect(),
+            // `NONE`, or see `unknown_kind`.
+            _ => return Ok(None),
+        };
+        if command.is_empty() || command.iter().any(|word| word.contains('\0')) {
+            return Err(Invalid::bad("Healthcheck: the command is empty or holds a zero byte"));
+        }
+        let duration = |name: &str, ns: i64, default: u64| match ns {
+            0 => Ok(default),
+            ns if ns < MS => {
+                Err(Invalid::bad(format!("{name} in Healthcheck cannot be less than 1ms")))
+            }
+            ns => Ok(u64::try_from(ns / MS).unwrap_or(default)),
+        };
+        let retries = match u32::try_from(self.retries) {
+            Err(_) if self.retries < 0 => {
+                return Err(Invalid::bad("Retries in Healthcheck cannot be negative"));
+            }
+            Ok(0) => HealthCheck::RETRIES,
+            Ok(retries) => retries,
+            Err(_) => u32::MAX,
+        };
+        Ok(Some(HealthCheck {
+            command,
+            interval_ms: duration("Interval", self.interval, HealthCheck::INTERVAL_MS)?,
+            timeout_ms: duration("Timeout", self.timeout, HealthCheck::TIMEOUT_MS)?,
+            start_period_ms: duration("StartPeriod", self.start_period, 0)?,
+            start_interval_ms: duration(
+                "StartInterval",
+                self.start_interval,
+                HealthCheck::START_INTERVAL_MS,
+            )?,
+            retries,
+        }))
+    }
+}
+
+/// What an image's config document says of its health check, and its shell.
+pub fn of_image(document: &str) -> (Option<HealthWish>, Option<Vec<String>>) {
+    let Ok(document) = serde_json::from_str::<Value>(document) else { return (None, None) };
+    let config = &document["config"];
+    let health = serde_json::from_value(config["Healthcheck"].clone()).ok().flatten();
+    let shell = serde_json::from_value(config["Shell"].clone()).ok().flatten();
+    (health, shell)
+}
+
+/// `State.Health` of inspect.
+pub fn show(report: &HealthReport) -> Value {
+    let log = report.log.iter().map(|result| {
+        json!({
+            "Start": time::show_ns(result.began_ns),
+            "End": time::show_ns(result.ended_ns),
+            "ExitCode": result.code,
+            "Output": result.output,
+        })
+    });
+    json!({
+        "Status": report.health.name(),
+        "FailingStreak": report.failing,
+        "Log": log.collect::<Vec<_>>(),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn wish(value: Value) -> HealthWish {
+        serde_json::from_value(value).unwrap()
+    }
+
+    fn check(client: Value, image: Value) -> Result<Option<HealthCheck>, String> {
+        let shell = ["/bin/sh".to_owned(), "-c".to_owned()];
+        let merged = wish(client).over(Some(wish(image)));
+        merged.check(&shell).map_err(|invalid| invalid.to_string())
+    }
+
+    #[test]
+    fn the_client_s_words_go_over_the_image_s() {
+        let image = json!({"Test": ["CMD-SHELL", "curl x"], "Interval": 5_000_000_000_i64});
+        let found = check(json!({"Retries": 7}), image.clone()).unwrap().unwrap();
+        assert_eq!(found.command, ["/bin/sh", "-c", "curl x"]);
+        assert_eq!((found.interval_ms, found.timeout_ms, found.retries), (5_000, 30_000, 7));
+        assert_eq!(check(json!({"Test": ["NONE"]}), image.clone()), Ok(None));
+        // As docker-py sends it.
+        let own = json!({"Test": ["CMD", "true"], "Interval": null, "Retries": null});
+        let own = check(own, image).unwrap().unwrap();
+        assert_eq!(own.command, ["true"]);
+    }
+
+    #[test]
+    fn what_makes_no_sense_is_refused() {
+        let test = |more: Value| {
+            let mut wish = json!({"Test": ["CMD", "true"]});
+            wish.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
+            check(wish, json!({}))
+        };
+        assert!(test(json!({"Interval": 5})).unwrap_err().contains("Interval"));
+        assert!(test(json!({"Retries": -1})).unwrap_err().contains("negative"));
+        assert!(test(json!({"Test": ["CMD"]})).is_err());
+    }
+
+    #[test]
+    fn a_check_of_an_unknown_kind_is_none_and_known_to_be_one() {
+        let odd = wish(json!({"Test": ["FROB", "x"]}));
+        assert_eq!((odd.unknown_kind(), odd.check(&[])), (Some("FROB"), Ok(None)));
+        for known in [json!({"Test": ["NONE"]}), json!({"Test": []}), json!({})] {
+            assert_eq!(wish(known).unknown_kind(), None);
+        }
+    }
+}

@@ -1,0 +1,255 @@
+//! `HostConfig` of inspect: what was decided from the spec, what was only asked for as it was asked.
+
+use super::request::{self, HostConfig};
+use super::{Surroundings, restart};
+use crate::translate::network::nic;
+use berth_model::container::confinement::{MASKED_PATHS, READ_ONLY_PATHS};
+use berth_model::{ContainerVm, MilliCpus};
+use serde_json::{Value, json};
+
+/// Shown as the client wrote them; nothing changes them after create.
+const ECHOED: [&str; 32] = [
+    "Annotations",
+    "Binds",
+    "CapAdd",
+    "CapDrop",
+    "ConsoleSize",
+    "ContainerIDFile",
+    "CpuCount",
+    "CpuPercent",
+    "CpusetMems",
+    "DeviceCgroupRules",
+    "Devices",
+    "DnsOptions",
+    "ExtraHosts",
+    "GroupAdd",
+    "Init",
+    "Isolation",
+    "Links",
+    "LogConfig",
+    "MemorySwappiness",
+    "Mounts",
+    "OomScoreAdj",
+    "PortBindings",
+    "PublishAllPorts",
+    "ReadonlyRootfs",
+    "Runtime",
+    "SecurityOpt",
+    "StorageOpt",
+    "Sysctls",
+    "Tmpfs",
+    "Ulimits",
+    "VolumeDriver",
+    "VolumesFrom",
+];
+
+/// What runs containers, whatever it is called by.
+const RUNTIME: &str = "vm";
+
+/// `request` is the checked create request, or null.
+pub fn show(vm: &ContainerVm, request: &Value, around: &Surroundings<'_>) -> Value {
+    let asked = &request["HostConfig"];
+    let mut shown = defaults();
+    for name in ECHOED {
+        if let Some(value) = asked.get(name).filter(|value| says(name, value)) {
+            shown[name] = value.clone();
+        }
+    }
+    if shown["Runtime"] == "" {
+        shown["Runtime"] = json!(RUNTIME);
+    }
+    if shown["LogConfig"]["Type"].as_str().is_none_or(str::is_empty) {
+        shown["LogConfig"]["Type"] = json!("json-file");
+    }
+    if !shown["LogConfig"]["Config"].is_object() {
+        shown["LogConfig"]["Config"] = json!({});
+    }
+    let spec = &vm.spec;
+    let confinement = spec.confinement();
+    let paths = |asked: &Option<Vec<String>>, own: &[&str]| match asked {
+        Some(paths) => json!(paths),
+        None => json!(own),
+    };
+    if let Some(links) = legacy_links(vm, around) {
+        shown["Links"] = json!(links);
+    }
+    // Limits from the endpoint's defaults are shown as 0. A container VM of `/v1` has no request to compare with.
+    let is_set = |name: &str| request["Image"].is_null() || asked[name].as_i64() > Some(0);
+    let (nano, quota, period) = if is_set("NanoCpus") || is_set("CpuQuota") {
+        cpu(spec.demand.cpu, asked)
+    } else {
+        (0, asked["CpuQuota"].as_i64().unwrap_or(0), asked["CpuPeriod"].as_i64().unwrap_or(0))
+    };
+    let memory = if is_set("Memory") { spec.demand.memory.0 } else { 0 };
+    let decided = json!({
+        "AutoRemove": spec.auto_remove,
+        "CpuPeriod": period,
+        "CpuQuota": quota,
+        "CpuShares": cpu_shares(spec.demand.shares.cpu, asked["CpuShares"].as_u64()),
+        "CpusetCpus": confinement.cpus,
+        "Dns": spec.dns,
+        "DnsSearch": spec.dns_search,
+        "MaskedPaths": paths(&confinement.masked_paths, &MASKED_PATHS),
+        "Memory": memory,
+        "MemoryReservation": spec.demand.memory_reservation.0,
+        "MemorySwap": memory_swap(memory, asked["MemorySwap"].as_i64()),
+        "NanoCpus": nano,
+        "NetworkMode": network_mode(vm, asked),
+        "PidsLimit": confinement.pids_limit,
+        "ReadonlyPaths": paths(&confinement.read_only_paths, &READ_ONLY_PATHS),
+        "RestartPolicy": restart::show(spec.restart),
+        "ShmSize": spec.shm_size.0,
+    });
+    if let (Value::Object(shown), Value::Object(decided)) = (&mut shown, decided) {
+        shown.extend(decided);
+    }
+    shown
+}
+
+/// As requested, unless an update has raised the memory above it. Docker Engine's default is twice the memory.
+fn memory_swap(memory: u64, asked: Option<i64>) -> i64 {
+    let memory = i64::try_from(memory).unwrap_or(i64::MAX);
+    let asked = asked.filter(|swap| *swap == -1 || memory > 0 && *swap >= memory);
+    asked.unwrap_or(memory.saturating_mul(2))
+}
+
+/// Links on the default network, which Docker Engine shows as `/db:/web/alias`. Watchtower and Ansible parse that.
+fn legacy_links(vm: &ContainerVm, around: &Surroundings<'_>) -> Option<Vec<String>> {
+    let default = around.networks.iter().find(|network| network.is_default())?;
+    let nic = vm.spec.network.attachments()?.nics.iter().find(|nic| nic.network == default.id)?;
+    let links = nic.links.iter().map(|(alias, linked)| {
+        format!("/{}:/{}/{alias}", nic::linked_name(linked, around), vm.name)
+    });
+    Some(links.collect::<Vec<_>>()).filter(|links| !links.is_empty())
+}
+
+/// As it was asked for; the default has a name.
+fn network_mode<'a>(vm: &ContainerVm, asked: &'a Value) -> &'a str {
+    match asked["NetworkMode"].as_str() {
+        None | Some("" | "default") => nic::network_mode(&vm.spec.network),
+        Some(mode) => mode,
+    }
+}
+
+/// Clients write a swappiness of -1 where nobody chose one.
+fn says(name: &str, value: &Value) -> bool {
+    !value.is_null() && (name != "MemorySwappiness" || *value != -1)
+}
+
+/// CPUs in billionths, or a quota of a period if that was asked for and no update made it another.
+fn cpu(ours: MilliCpus, asked: &Value) -> (u64, i64, i64) {
+    let number = |name: &str| asked[name].as_i64();
+    let (quota, period) = (number("CpuQuota"), number("CpuPeriod"));
+    let wish = HostConfig { cpu_quota: quota, cpu_period: period, ..HostConfig::default() };
+    if wish.cpu() == Ok(Some(ours)) {
+        (0, quota.unwrap_or(0), period.unwrap_or(0))
+    } else {
+        (ours.0.saturating_mul(1_000_000), 0, 0)
+    }
+}
+
+/// As they were asked for, where they count as these do.
+pub fn cpu_shares(ours: Option<u16>, asked: Option<u64>) -> u64 {
+    let own = asked.filter(|asked| request::our_shares(*asked) == ours.map(u64::from));
+    own.unwrap_or_else(|| ours.map_or(0, |ours| u64::from(ours) * 1024 / 100))
+}
+
+/// What the engine shows where nobody asked for anything.
+const NULL: [&str; 12] = [
+    "Binds",
+    "CapAdd",
+    "CapDrop",
+    "DeviceCgroupRules",
+    "DeviceRequests",
+    "ExtraHosts",
+    "GroupAdd",
+    "Links",
+    "MemorySwappiness",
+    "SecurityOpt",
+    "Ulimits",
+    "VolumesFrom",
+];
+const EMPTY: [&str; 7] = [
+    "BlkioDeviceReadBps",
+    "BlkioDeviceReadIOps",
+    "BlkioDeviceWriteBps",
+    "BlkioDeviceWriteIOps",
+    "BlkioWeightDevice",
+    "Devices",
+    "DnsOptions",
+];
+const ZERO: [&str; 8] = [
+    "BlkioWeight",
+    "CpuCount",
+    "CpuPercent",
+    "CpuRealtimePeriod",
+    "CpuRealtimeRuntime",
+    "IOMaximumBandwidth",
+    "IOMaximumIOps",
+    "OomScoreAdj",
+];
+const NO_TEXT: [&str; 9] = [
+    "Cgroup",
+    "CgroupParent",
+    "ContainerIDFile",
+    "CpusetMems",
+    "Isolation",
+    "PidMode",
+    "UTSMode",
+    "UsernsMode",
+    "VolumeDriver",
+];
+
+fn defaults() -> Value {
+    let mut shown = json!({
+        "CgroupnsMode": "private",
+        "ConsoleSize": [0, 0],
+        "IpcMode": "private",
+        "LogConfig": {"Type": "json-file", "Config": {}},
+        "OomKillDisable": false,
+        "PortBindings": {},
+        "Privileged": false,
+        "PublishAllPorts": false,
+        "ReadonlyRootfs": false,
+        "Runtime": RUNTIME,
+    });
+    for (names, value) in
+        [(&NULL[..], json!(null)), (&EMPTY, json!([])), (&ZERO, json!(0)), (&NO_TEXT, json!(""))]
+    {
+        for name in names {
+            shown[*name] = value.clone();
+        }
+    }
+    shown
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_quota_is_shown_as_it_was_asked_for_while_it_holds() {
+        let asked = json!({"CpuQuota": 50_000, "CpuPeriod": 100_000});
+        assert_eq!(cpu(MilliCpus(500), &asked), (0, 50_000, 100_000));
+        assert_eq!(cpu(MilliCpus(1500), &asked), (1_500_000_000, 0, 0));
+        assert_eq!(cpu(MilliCpus(500), &json!({"CpuQuota": 50_000})), (0, 50_000, 0));
+        assert_eq!(cpu(MilliCpus(500), &Value::Null), (500_000_000, 0, 0));
+    }
+
+    #[test]
+    fn shares_are_shown_as_they_were_asked_for_while_they_count_the_same() {
+        assert_eq!(cpu_shares(Some(98), Some(1000)), 1000);
+        assert_eq!(cpu_shares(Some(50), Some(1000)), 512);
+        assert_eq!(cpu_shares(Some(1), None), 10);
+        assert_eq!(cpu_shares(None, Some(0)), 0);
+    }
+
+    #[test]
+    fn swap_is_never_shown_below_the_memory() {
+        assert_eq!(memory_swap(0, None), 0);
+        assert_eq!(memory_swap(64, None), 128);
+        assert_eq!(memory_swap(64, Some(64)), 64);
+        assert_eq!(memory_swap(64, Some(-1)), -1);
+        assert_eq!(memory_swap(96, Some(64)), 192);
+    }
+}

@@ -1,0 +1,357 @@
+//! Container VMs as `docker ps` lists them: which ones, in which order, and one line each.
+
+use super::{self as container, Surroundings};
+use crate::translate::filter::Filters;
+use crate::translate::image::reference::{self, Reference};
+use crate::translate::network::{nic, ports};
+use crate::translate::{Invalid, time};
+use berth_model::{ContainerVm, Health, Timestamp, VmState};
+use regex_lite::Regex;
+use serde_json::{Value, json};
+
+/// Names that `GET /containers/json` can filter by.
+pub const FILTERS: &[&str] = &[
+    "ancestor",
+    "before",
+    "exited",
+    "expose",
+    "health",
+    "id",
+    "is-task",
+    "isolation",
+    "label",
+    "name",
+    "network",
+    "publish",
+    "since",
+    "status",
+    "volume",
+];
+
+/// What `GET /containers/json` asks for.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Listing {
+    pub all: bool,
+    /// The latest so many, whatever their state.
+    pub limit: Option<usize>,
+    pub filters: Filters,
+}
+
+/// Words that `status` can be filtered by.
+const STATUSES: [&str; 7] =
+    ["created", "running", "paused", "restarting", "removing", "exited", "dead"];
+
+impl Listing {
+    /// Checks the values of the filters.
+    pub fn checked(self) -> Result<Self, Invalid> {
+        for status in self.filters.values("status") {
+            if !STATUSES.contains(&status.as_str()) {
+                return Err(Invalid::bad(format!("invalid filter 'status={status}'")));
+            }
+        }
+        for code in self.filters.values("exited") {
+            if code.parse::<i32>().is_err() {
+                return Err(Invalid::bad(format!("invalid filter 'exited={code}'")));
+            }
+        }
+        for health in self.filters.values("health") {
+            if !["starting", "healthy", "unhealthy", "none"].contains(&health.as_str()) {
+                return Err(Invalid::bad(format!("invalid filter 'health={health}'")));
+            }
+        }
+        for port in self.filters.values("expose").iter().chain(self.filters.values("publish")) {
+            expect_ports(port)?;
+        }
+        for pattern in self.filters.values("name") {
+            name_pattern(pattern)?;
+        }
+        self.filters.truth("is-task")?;
+        Ok(self)
+    }
+
+    /// Whether the list has those that do not run, too.
+    fn takes_all(&self) -> bool {
+        self.all || self.limit.is_some() || self.filters.is_given("status")
+    }
+
+    /// The container VMs to show, newest first. `named` finds the one that a `before` or `since`
+    /// names; `is_ancestor` says whether a name or id means the container VM's image, `mounts` whether it
+    /// has a volume of that name or at that path, `is_on` whether it is on a network.
+    pub fn select<'a>(
+        &self,
+        vms: impl Iterator<Item = &'a ContainerVm>,
+        named: impl Fn(&str) -> Option<&'a ContainerVm>,
+        is_ancestor: impl Fn(&str, &ContainerVm) -> bool,
+        mounts: impl Fn(&str, &ContainerVm) -> bool,
+        is_on: impl Fn(&str, &ContainerVm) -> bool,
+    ) -> Result<Vec<&'a ContainerVm>, Invalid> {
+        let bound = |name: &str| match self.filters.values(name).last() {
+            None => Ok(None),
+            Some(wanted) => match named(wanted) {
+                Some(vm) => Ok(Some(age(vm))),
+                None => Err(Invalid::NotFound(format!("No such container: {wanted}"))),
+            },
+        };
+        let (before, since) = (bound("before")?, bound("since")?);
+        let all = self.takes_all();
+        let mut shown: Vec<&ContainerVm> = vms
+            .filter(|vm| all || matches!(vm.state, VmState::Running { .. }) || vm.is_restarting())
+            .filter(|vm| before.is_none_or(|bound| age(vm) < bound))
+            .filter(|vm| since.is_none_or(|bound| age(vm) > bound))
+            .filter(|vm| self.fits(vm))
+            .filter(|vm| self.filters.pass("ancestor", |wanted| is_ancestor(wanted, vm)))
+            .filter(|vm| self.filters.pass("volume", |wanted| mounts(wanted, vm)))
+            .filter(|vm| self.filters.pass("network", |wanted| is_on(wanted, vm)))
+            .collect();
+        shown.sort_unstable_by_key(|vm| std::cmp::Reverse(age(vm)));
+        shown.truncate(self.limit.unwrap_or(usize::MAX));
+        Ok(shown)
+    }
+
+    fn fits(&self, vm: &ContainerVm) -> bool {
+        let filters = &self.filters;
+        let end = container::last_end(&vm.state).filter(|_| container::has_run(vm));
+        let exit = end.map(|(exit, ..)| exit.code);
+        let id = vm.id.to_string();
+        filters.pass("id", |wanted| id.starts_with(wanted))
+            && filters.pass("name", |wanted| {
+                name_pattern(wanted).is_ok_and(|pattern| {
+                    pattern.is_match(&vm.name) || pattern.is_match(&format!("/{}", vm.name))
+                })
+            })
+            && filters.pass("status", |wanted| wanted == container::status(vm))
+            && filters.pass("exited", |code| code.parse().ok() == exit && exit.is_some())
+            && filters.pass("health", |wanted| {
+                wanted == vm.health.map_or("none", Health::name)
+            })
+            && filters.pass("expose", |wanted| exposes(vm, wanted))
+            && filters.pass("publish", |wanted| ports::publishes(vm, wanted))
+            // Nothing is a task of a swarm, and nothing isolated but thus.
+            && filters.truth("is-task").is_ok_and(|wanted| wanted != Some(true))
+            && filters.pass("isolation", |wanted| matches!(wanted, "" | "default"))
+            && filters.pass_labels(&vm.spec.labels)
+    }
+}
+
+/// A regular expression over the name; over a container's with or without its slash.
+pub fn name_pattern(wanted: &str) -> Result<Regex, Invalid> {
+    Regex::new(wanted)
+        .map_err(|error| Invalid::bad(format!("invalid filter 'name={wanted}': {error}")))
+}
+
+fn expect_ports(wanted: &str) -> Result<(), Invalid> {
+    match ports::range(wanted) {
+        Some(_) => Ok(()),
+        None => Err(Invalid::bad(format!("invalid filter: {wanted:?} is no port"))),
+    }
+}
+
+fn exposes(vm: &ContainerVm, wanted: &str) -> bool {
+    let Some((first, last, protocol)) = ports::range(wanted) else { return false };
+    vm.spec
+        .exposed_ports
+        .iter()
+        .filter_map(|exposed| ports::range(exposed))
+        .any(|(from, to, kind)| kind == protocol && from <= last && first <= to)
+}
+
+/// Where a container VM stands in the order of creation; several may share an index.
+fn age(vm: &ContainerVm) -> (u64, berth_model::ContainerId) {
+    (vm.meta.created, vm.id)
+}
+
+/// One container VM of the answer.
+pub fn summary(vm: &ContainerVm, around: &Surroundings<'_>, now: Timestamp) -> Value {
+    json!({
+        "Id": vm.id.to_string(),
+        "Names": [format!("/{}", vm.name)],
+        "Image": image_name(vm, around),
+        "ImageID": format!("sha256:{}", vm.spec.image),
+        "Command": command(vm),
+        "Created": time::seconds(vm.meta.created_at),
+        "Ports": ports::summary(vm, around),
+        "Labels": container::labels(vm, around),
+        "State": container::status(vm),
+        "Status": told(vm, now),
+        "HostConfig": {"NetworkMode": nic::first_network(vm, around)},
+        "NetworkSettings": {"Networks": nic::network_settings(vm, around).networks},
+        "Mounts": container::volumes(vm, around),
+        "Berth": container::placement(vm, around),
+    })
+}
+
+/// As its client named the image, or its id once that name means another.
+fn image_name(vm: &ContainerVm, around: &Surroundings<'_>) -> String {
+    let said = &vm.spec.image_reference;
+    let id = vm.spec.image.to_string();
+    let is_called =
+        |name: &String| around.image.is_some_and(|image| image.references.contains(name));
+    let holds = match reference::parse(said) {
+        Ok(Reference::Tag(name)) => is_called(&name) || id.starts_with(said.as_str()),
+        Ok(Reference::Digest(name)) => is_called(&name),
+        Ok(Reference::Id(digits)) => id.starts_with(&digits),
+        Err(_) => false,
+    };
+    if holds { said.clone() } else { format!("sha256:{id}") }
+}
+
+fn command(vm: &ContainerVm) -> String {
+    let words = container::command_line(vm);
+    let quoted = words.iter().enumerate().map(|(position, word)| {
+        if position > 0 && word.contains(' ') { format!("'{word}'") } else { word.clone() }
+    });
+    quoted.collect::<Vec<_>>().join(" ")
+}
+
+/// `Up 5 seconds`, `Up 5 seconds (Paused)`, `Exited (0) 3 minutes ago`.
+fn told(vm: &ContainerVm, now: Timestamp) -> String {
+    let state = &vm.state;
+    let since = |then: Timestamp| time::span(now.0.saturating_sub(then.0));
+    if vm.is_restarting() {
+        return match container::last_end(state) {
+            Some((exit, _, finished_at)) => {
+                format!("Restarting ({}) {} ago", exit.code, since(finished_at))
+            }
+            None => "Restarting".to_owned(),
+        };
+    }
+    if let Some((exit, _, finished_at)) = container::last_end(state)
+        && container::has_run(vm)
+    {
+        return format!("Exited ({}) {} ago", exit.code, since(finished_at));
+    }
+    match state {
+        VmState::Running { started_at, .. } => {
+            let more = match vm.health {
+                _ if vm.is_paused() => " (Paused)",
+                None => "",
+                Some(Health::Starting) => " (health: starting)",
+                Some(Health::Healthy) => " (healthy)",
+                Some(Health::Unhealthy) => " (unhealthy)",
+            };
+            format!("Up {}{more}", since(*started_at))
+        }
+        VmState::Starting { .. } => "Starting".to_owned(),
+        VmState::Removing { .. } => "Removal In Progress".to_owned(),
+        VmState::Pending { .. }
+        | VmState::Created
+        | VmState::Waiting { .. }
+        | VmState::Exited { .. } => "Created".to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::spec::Wanted;
+    use super::super::spec::tests::image;
+    use super::*;
+    use crate::translate::container::tests::{exited, running, vm};
+    use crate::translate::network;
+    use berth_model::image::ImageConfig;
+    use berth_model::{ContainerId, Image};
+
+    fn fleet() -> Vec<ContainerVm> {
+        let states = [running(), exited(0), exited(3), VmState::Created];
+        let vms = states.into_iter().zip(["web", "db", "db-2", "new"]).zip(1..);
+        vms.map(|((state, name), number)| {
+            let mut vm = vm(state, Wanted::default());
+            vm.id = ContainerId::from_bytes([number; 32]);
+            vm.name = name.to_owned();
+            vm.meta.created = u64::from(number);
+            std::sync::Arc::make_mut(&mut vm.spec).labels.insert("app".to_owned(), name.to_owned());
+            vm
+        })
+        .collect()
+    }
+
+    fn check(all: bool, limit: Option<usize>, filters: &str) -> String {
+        let vms = fleet();
+        let list = || -> Result<String, Invalid> {
+            let filters = Filters::parse(filters, FILTERS)?;
+            let listing = Listing { all, limit, filters }.checked()?;
+            let named = |name: &str| vms.iter().find(|vm| vm.name == name);
+            let is_ancestor = |wanted: &str, _: &ContainerVm| wanted == "busybox";
+            let mounts = |wanted: &str, vm: &ContainerVm| wanted == "data" && vm.name == "db";
+            let is_on = |wanted: &str, _: &ContainerVm| wanted == "bridge";
+            let found = listing.select(vms.iter(), named, is_ancestor, mounts, is_on)?;
+            Ok(found.iter().map(|vm| vm.name.as_str()).collect::<Vec<_>>().join(" "))
+        };
+        list().unwrap_or_else(|invalid| invalid.to_string())
+    }
+
+    #[test]
+    fn without_all_only_those_that_run_are_listed() {
+        assert_eq!(check(false, None, ""), "web");
+        assert_eq!(check(true, None, ""), "new db-2 db web");
+        assert_eq!(check(false, Some(2), ""), "new db-2");
+    }
+
+    #[test]
+    fn filters_select_and_unknown_ones_are_refused() {
+        assert_eq!(check(true, None, r#"{"name":["db"]}"#), "db-2 db");
+        assert_eq!(check(true, None, r#"{"name":["^/db$"]}"#), "db");
+        assert_eq!(check(true, None, r#"{"exited":["3"]}"#), "db-2");
+        assert_eq!(check(false, None, r#"{"status":["created","exited"]}"#), "new db-2 db");
+        assert_eq!(check(true, None, r#"{"since":["db"]}"#), "new db-2");
+        assert_eq!(check(true, None, r#"{"before":["db"]}"#), "web");
+        assert_eq!(check(false, None, r#"{"before":["x"]}"#), "No such container: x");
+        assert_eq!(check(true, None, r#"{"label":["app=db"]}"#), "db");
+        assert_eq!(check(true, None, r#"{"id":["0101"]}"#), "web");
+        assert_eq!(check(true, None, r#"{"ancestor":["redis"]}"#), "");
+        assert_eq!(check(true, None, r#"{"volume":["data"]}"#), "db");
+        assert_eq!(check(true, None, r#"{"status":["up"]}"#), "invalid filter 'status=up'");
+        assert_eq!(check(true, None, r#"{"health":["x"]}"#), "invalid filter 'health=x'");
+        assert_eq!(check(true, None, r#"{"health":["none"],"name":["web"]}"#), "web");
+        assert_eq!(check(true, None, r#"{"expose":["80"]}"#), "");
+        assert_eq!(check(true, None, r#"{"name":["w.b"]}"#), "web");
+        assert_eq!(check(true, None, r#"{"network":["none"]}"#), "");
+        assert_eq!(check(true, None, r#"{"network":["bridge"],"name":["web"]}"#), "web");
+        assert!(check(true, None, r#"{"frob":["x"]}"#).starts_with("invalid filter 'frob'"));
+    }
+
+    #[test]
+    fn of_the_filters_only_a_status_brings_those_that_do_not_run() {
+        for filters in [r#"{"exited":["3"]}"#, r#"{"since":["web"]}"#] {
+            assert_eq!(check(false, None, filters), "", "{filters}");
+        }
+        assert_eq!(check(false, None, r#"{"before":["new"]}"#), "web");
+        assert_eq!(check(false, None, r#"{"status":["exited"]}"#), "db-2 db");
+    }
+
+    #[test]
+    fn an_image_is_called_by_its_id_once_its_name_has_moved_on() {
+        let mut vm = vm(running(), Wanted::default());
+        let mut image = image(ImageConfig::default());
+        let id = vm.spec.image.to_string();
+        assert_eq!(vm.spec.image_reference, "busybox");
+        let shown = |vm: &ContainerVm, image: &Image| {
+            let around = Surroundings { image: Some(image), ..Surroundings::default() };
+            summary(vm, &around, Timestamp(0))["Image"].take()
+        };
+        assert_eq!(shown(&vm, &image), "busybox");
+        image.references.clear();
+        assert_eq!(shown(&vm, &image), format!("sha256:{id}"));
+        std::sync::Arc::make_mut(&mut vm.spec).image_reference = id[..12].to_owned();
+        assert_eq!(shown(&vm, &image), id[..12]);
+    }
+
+    #[test]
+    fn a_network_has_the_id_that_it_is_listed_by() {
+        let vm = vm(running(), Wanted::default());
+        let around = Surroundings::default();
+        let id = network::predefined_id(vm.endpoint(), "bridge").to_string();
+        for shown in [summary(&vm, &around, Timestamp(0)), container::inspect(&vm, &around)] {
+            assert_eq!(shown["NetworkSettings"]["Networks"]["bridge"]["NetworkID"], id);
+        }
+    }
+
+    #[test]
+    fn a_line_tells_state_and_span() {
+        let now = Timestamp(1_700_000_061_000);
+        let line = |state| summary(&vm(state, Wanted::default()), &Surroundings::default(), now);
+        assert_eq!(line(running())["Status"], "Up About a minute");
+        assert_eq!(line(exited(3))["Status"], "Exited (3) 59 seconds ago");
+        assert_eq!(line(VmState::Created)["Status"], "Created");
+        assert_eq!(line(running())["Command"], "sh");
+    }
+}

@@ -1,0 +1,221 @@
+//! `--log-driver` and `--log-opt`.
+
+use super::request::size;
+use crate::translate::Invalid;
+use berth_model::container::log_driver::{LogDriver, Syslog, SyslogFormat, SyslogServer};
+use berth_model::{Bytes, ContainerId};
+use serde::Deserialize;
+use std::collections::BTreeMap;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct LogWish {
+    #[serde(rename = "Type")]
+    pub kind: Option<String>,
+    pub config: Option<BTreeMap<String, String>>,
+}
+
+const FACILITIES: [&str; 24] = [
+    "kern",
+    "user",
+    "mail",
+    "daemon",
+    "auth",
+    "syslog",
+    "lpr",
+    "news",
+    "uucp",
+    "cron",
+    "authpriv",
+    "ftp",
+    "ntp",
+    "security",
+    "console",
+    "solaris-cron",
+    "local0",
+    "local1",
+    "local2",
+    "local3",
+    "local4",
+    "local5",
+    "local6",
+    "local7",
+];
+const DAEMON: u8 = 3;
+/// Drivers of the engine that are not here.
+const OTHERS: [&str; 9] = [
+    "awslogs",
+    "etwlogs",
+    "fluentd",
+    "gcplogs",
+    "gelf",
+    "journald",
+    "local",
+    "logentries",
+    "splunk",
+];
+/// Options of `json-file` that add to what is kept, or pack it.
+const NOT_KEPT: [&str; 6] = ["compress", "env", "env-regex", "labels", "labels-regex", "tag"];
+
+pub fn read(wish: &LogWish, id: ContainerId) -> Result<LogDriver, Invalid> {
+    let mut options = wish.config.clone().unwrap_or_default();
+    let kind = wish.kind.as_deref().unwrap_or_default();
+    match options.remove("mode").as_deref() {
+        None | Some("" | "blocking") => {}
+        Some(mode) => {
+            return Err(Invalid::bad(format!(
+                "log opt mode={mode} is refused: output is kept in a file that no reader holds up; \
+                 leave it out"
+            )));
+        }
+    }
+    let driver = match kind {
+        "" | "json-file" => kept(&mut options)?,
+        "none" => LogDriver::None,
+        "syslog" => LogDriver::Syslog(Box::new(syslog(&mut options, id)?)),
+        other if OTHERS.contains(&other) => {
+            return Err(Invalid::NotYet(format!(
+                "log driver {other} is not supported yet; there are json-file, syslog and none"
+            )));
+        }
+        other => {
+            let text = format!("logger: no log driver named '{other}' is registered");
+            return Err(Invalid::Bad(text));
+        }
+    };
+    match options.keys().next() {
+        None => Ok(driver),
+        Some(known) if NOT_KEPT.contains(&known.as_str()) => Err(Invalid::NotYet(format!(
+            "log opt {known} is not supported yet: output is kept plain and as it came; leave it out"
+        ))),
+        Some(unknown) => {
+            let kind = if kind.is_empty() { "json-file" } else { kind };
+            Err(Invalid::bad(format!("unknown log opt '{unknown}' for {kind} log driver")))
+        }
+    }
+}
+
+/// What several files would hold, one does.
+fn kept(options: &mut BTreeMap<String, String>) -> Result<LogDriver, Invalid> {
+    let files = match options.remove("max-file") {
+        None => 1,
+        Some(text) => {
+            let files = text.parse::<u64>().ok().filter(|files| *files >= 1);
+            files.ok_or_else(|| Invalid::bad("max-file cannot be less than 1"))?
+        }
+    };
+    // Rotated or not, what is kept is kept plain.
+    if options.get("compress").is_some_and(|text| text == "false") {
+        options.remove("compress");
+    }
+    let most = match options.remove("max-size").as_deref() {
+        None | Some("" | "-1") => None,
+        Some(text) => Some(Bytes(size(text)?.0.saturating_mul(files))),
+    };
+    Ok(LogDriver::Kept { most })
+}
+
+fn syslog(options: &mut BTreeMap<String, String>, id: ContainerId) -> Result<Syslog, Invalid> {
+    let address = options.remove("syslog-address").unwrap_or_default();
+    let server = match address.split_once("://") {
+        Some(("udp", at)) => with_port(at).map(SyslogServer::Udp),
+        Some(("tcp", at)) => with_port(at).map(SyslogServer::Tcp),
+        Some(("unix", path)) if path.starts_with('/') => Some(SyslogServer::Unix(path.to_owned())),
+        None if address.is_empty() => Some(SyslogServer::Unix("/dev/log".to_owned())),
+        Some(_) | None => None,
+    };
+    let server = server.ok_or_else(|| {
+        Invalid::bad(format!(
+            "syslog-address {address:?} is not supported; write udp://HOST:PORT, tcp://HOST:PORT or \
+             unix:///PATH, and an IPv6 address in brackets"
+        ))
+    })?;
+    let facility = options.remove("syslog-facility").unwrap_or_default();
+    let known = FACILITIES.iter().position(|known| *known == facility);
+    let number = known.and_then(|number| u8::try_from(number).ok());
+    let number = number.or_else(|| facility.parse().ok().filter(|number| *number < 24));
+    let facility = match (number, facility.as_str()) {
+        (Some(number), _) => number,
+        (None, "") => DAEMON,
+        (None, other) => return Err(Invalid::bad(format!("invalid syslog facility: {other}"))),
+    };
+    let format = match options.remove("syslog-format").as_deref() {
+        None | Some("") => SyslogFormat::Plain,
+        Some("rfc3164") => SyslogFormat::Rfc3164,
+        Some("rfc5424") => SyslogFormat::Rfc5424,
+        Some("rfc5424micro") => SyslogFormat::Rfc5424Micro,
+        Some(_) => return Err(Invalid::bad("Invalid syslog format")),
+    };
+    let tag = options.remove("tag").unwrap_or_default();
+    let tag = tag.replace("{{.ID}}", &id.short()).replace("{{.FullID}}", &id.to_string());
+    if tag.contains("{{") || tag.contains(char::is_control) {
+        return Err(Invalid::bad(format!(
+            "log opt tag {tag:?} is not supported: write plain text, {{{{.ID}}}} or {{{{.FullID}}}}"
+        )));
+    }
+    let tag = if tag.is_empty() { id.short() } else { tag };
+    Ok(Syslog { server, facility, format, tag })
+}
+
+fn with_port(at: &str) -> Option<String> {
+    let (host, port) = match at.rsplit_once(':') {
+        Some((host, port)) if !port.ends_with(']') => (host, port.parse::<u16>().ok()?),
+        Some(_) | None => (at, 514),
+    };
+    let whole = !host.is_empty() && (host.starts_with('[') || !host.contains(':'));
+    whole.then(|| format!("{host}:{port}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn check(kind: &str, options: &[(&str, &str)]) -> Result<LogDriver, String> {
+        let config = options.iter().map(|(k, v)| ((*k).to_owned(), (*v).to_owned())).collect();
+        let wish = LogWish { kind: Some(kind.to_owned()), config: Some(config) };
+        read(&wish, ContainerId::from_bytes([7; 32])).map_err(|invalid| invalid.to_string())
+    }
+
+    #[test]
+    fn sizes_add_up_over_files() {
+        let most = |options| check("json-file", options);
+        assert_eq!(most(&[]), Ok(LogDriver::Kept { most: None }));
+        let both = most(&[("max-size", "10m"), ("max-file", "3")]);
+        assert_eq!(both, Ok(LogDriver::Kept { most: Some(Bytes::mib(30)) }));
+        assert_eq!(most(&[("max-file", "0")]).unwrap_err(), "max-file cannot be less than 1");
+        let unknown = most(&[("frob", "1")]).unwrap_err();
+        assert_eq!(unknown, "unknown log opt 'frob' for json-file log driver");
+        // One file that may grow is no more than three of them.
+        assert_eq!(most(&[("max-file", "3")]), Ok(LogDriver::Kept { most: None }));
+        assert!(most(&[("compress", "true")]).unwrap_err().contains("compress"));
+        assert!(check("gelf", &[]).unwrap_err().contains("not supported yet"));
+        let unknown = check("frob", &[]).unwrap_err();
+        assert_eq!(unknown, "logger: no log driver named 'frob' is registered");
+    }
+
+    #[test]
+    fn a_syslog_server_is_read_whole() {
+        let asked = check(
+            "syslog",
+            &[
+                ("syslog-address", "tcp://10.0.0.1"),
+                ("syslog-facility", "local3"),
+                ("syslog-format", "rfc5424"),
+                ("tag", "web/{{.ID}}"),
+            ],
+        );
+        let LogDriver::Syslog(syslog) = asked.unwrap() else { panic!("another driver") };
+        assert_eq!(syslog.server, SyslogServer::Tcp("10.0.0.1:514".to_owned()));
+        assert_eq!((syslog.facility, syslog.tag.as_str()), (19, "web/070707070707"));
+        let server = |address| match check("syslog", &[("syslog-address", address)]) {
+            Ok(LogDriver::Syslog(syslog)) => Some(syslog.server),
+            Ok(LogDriver::Kept { .. } | LogDriver::None) | Err(_) => None,
+        };
+        let udp = |at: &str| Some(SyslogServer::Udp(at.to_owned()));
+        assert_eq!(server("udp://[fd00::1]"), udp("[fd00::1]:514"));
+        assert_eq!(server("udp://[fd00::1]:5514"), udp("[fd00::1]:5514"));
+        for wrong in ["ftp://x", "udp://", "udp://:514", "udp://fd00::1", "tcp://x:y"] {
+            assert_eq!(server(wrong), None, "{wrong}");
+        }
+    }
+}

@@ -1,0 +1,549 @@
+//! A container VM as `docker inspect` shows it, and the words for its state.
+//!
+//! What the client asked for is shown from its own request; what was decided (limits, image,
+//! command line) from the spec.
+
+pub mod archive;
+pub mod change;
+pub mod confinement;
+pub mod detach;
+pub mod devices;
+pub mod exec;
+pub mod expansion;
+pub mod frame;
+pub mod health;
+pub mod host_config;
+pub mod listing;
+pub mod log;
+pub mod removal;
+pub mod request;
+pub mod restart;
+pub mod signal;
+pub mod spec;
+pub mod stats;
+pub mod tmpfs;
+pub mod top;
+pub mod update;
+
+use super::network::nic;
+use super::time;
+use super::volume::{self, mounts};
+use berth_model::container::Ended;
+use berth_model::network::DEFAULT_NETWORK;
+use berth_model::volume::Mount;
+use berth_model::{
+    ContainerId, ContainerVm, Exit, Host, Image, Network, Timestamp, VmState, Volume,
+};
+use bollard_stubs::models::{
+    ContainerConfig, ContainerInspectResponse, ContainerState, ContainerStateStatusEnum, DriverData,
+};
+use health::HealthWish;
+use request::CreateRequest;
+use serde_json::{Value, json};
+use spec::{FOR_EVER, STOP_TIMEOUT_SECONDS};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// What stores a container VM's disks, where Docker names its storage driver.
+pub const DRIVER: &str = "berth";
+
+/// What else of the fleet is shown beside a container VM.
+#[derive(Clone, Debug, Default)]
+pub struct Surroundings<'a> {
+    pub host: Option<&'a Host>,
+    pub cluster: Option<&'a str>,
+    pub datastore: Option<&'a str>,
+    pub image: Option<&'a Image>,
+    /// Those that it mounts, and where each lies.
+    pub volumes: Vec<(&'a Volume, String)>,
+    /// Those that it is on.
+    pub networks: Vec<&'a Network>,
+    /// Names of those that its links lead to by their ids.
+    pub linked: BTreeMap<ContainerId, &'a str>,
+    /// Its endpoint has turned off the `berth.*` labels that say where it is.
+    pub hides_placement_labels: bool,
+}
+
+/// Docker's word for where a container VM stands.
+pub fn status(vm: &ContainerVm) -> &'static str {
+    match &vm.state {
+        VmState::Running { .. } if vm.is_paused() => "paused",
+        VmState::Exited { .. } | VmState::Waiting { .. } | VmState::Starting { .. }
+            if vm.is_restarting() =>
+        {
+            "restarting"
+        }
+        VmState::Exited { .. } | VmState::Waiting { ended: Some(_), .. } if !has_run(vm) => {
+            "created"
+        }
+        VmState::Pending { .. }
+        | VmState::Created
+        | VmState::Waiting { ended: None, .. }
+        | VmState::Starting { .. } => "created",
+        VmState::Running { .. } => "running",
+        VmState::Exited { .. } | VmState::Waiting { ended: Some(_), .. } => "exited",
+        VmState::Removing { .. } => "removing",
+    }
+}
+
+/// How and when the last run ended, where the present state still tells.
+pub fn last_end(state: &VmState) -> Option<(&Exit, Option<Timestamp>, Timestamp)> {
+    match state {
+        VmState::Exited { exit, started_at, finished_at }
+        | VmState::Waiting { ended: Some(Ended { exit, started_at, finished_at }), .. } => {
+            Some((exit, *started_at, *finished_at))
+        }
+        VmState::Pending { .. }
+        | VmState::Created
+        | VmState::Waiting { ended: None, .. }
+        | VmState::Starting { .. }
+        | VmState::Running { .. }
+        | VmState::Removing { .. } => None,
+    }
+}
+
+/// Whether a process of it ever ran, where the present state still tells. One whose only starts failed is
+/// as it was created, but for its exit code.
+pub fn has_run(vm: &ContainerVm) -> bool {
+    vm.ended_before.is_some()
+        || last_end(&vm.state).is_some_and(|(_, started, _)| started.is_some())
+}
+
+/// Labels of the spec, and those that say where the container VM is.
+pub fn labels(vm: &ContainerVm, around: &Surroundings<'_>) -> BTreeMap<String, String> {
+    let mut labels = vm.spec.labels.clone();
+    if around.hides_placement_labels {
+        return labels;
+    }
+    let mut add = |name: &str, value: Option<&str>| {
+        if let Some(value) = value {
+            labels.insert(name.to_owned(), value.to_owned());
+        }
+    };
+    add("berth.host", around.host.map(|host| host.facts.name.as_str()));
+    add("berth.cluster", around.cluster);
+    add("berth.datastore", around.datastore);
+    labels
+}
+
+/// The member `Berth` of inspect and of the list: where the container VM is, and the limits in effect, which
+/// `HostConfig` shows only if the client set them.
+pub fn placement(vm: &ContainerVm, around: &Surroundings<'_>) -> Value {
+    let demand = &vm.spec.demand;
+    json!({
+        "Host": around.host.map(|host| &host.facts.name),
+        "Cluster": around.cluster,
+        "Datastore": around.datastore,
+        "NanoCpus": demand.cpu.0.saturating_mul(1_000_000),
+        "Memory": demand.memory.0,
+        "Disk": demand.disk.0,
+    })
+}
+
+/// Program and arguments: entrypoint and command as one line.
+pub fn command_line(vm: &ContainerVm) -> Vec<String> {
+    vm.spec.entrypoint.iter().chain(&vm.spec.command).cloned().collect()
+}
+
+/// The answer of `GET /containers/{id}/json`.
+pub fn inspect(vm: &ContainerVm, around: &Surroundings<'_>) -> Value {
+    let asked = checked_request(vm);
+    let request = CreateRequest::read(asked.clone()).unwrap_or_default();
+    let line = command_line(vm);
+    let response = ContainerInspectResponse {
+        id: Some(vm.id.to_string()),
+        path: Some(line.first().cloned().unwrap_or_default()),
+        args: Some(line.into_iter().skip(1).collect()),
+        state: Some(state(vm)),
+        image: Some(format!("sha256:{}", vm.spec.image)),
+        resolv_conf_path: Some(String::new()),
+        hostname_path: Some(String::new()),
+        hosts_path: Some(String::new()),
+        log_path: Some(String::new()),
+        name: Some(format!("/{}", vm.name)),
+        restart_count: Some(vm.restarts.count.into()),
+        driver: Some(DRIVER.to_owned()),
+        platform: Some("linux".to_owned()),
+        mount_label: Some(String::new()),
+        process_label: Some(String::new()),
+        app_armor_profile: Some(String::new()),
+        graph_driver: Some(DriverData { name: DRIVER.to_owned(), ..DriverData::default() }),
+        config: Some(config(vm, &request, around)),
+        network_settings: Some(nic::network_settings(vm, around)),
+        ..ContainerInspectResponse::default()
+    };
+    let mut value = json!(response);
+    show_default_network(&mut value["NetworkSettings"]);
+    nic::complete(&mut value["NetworkSettings"]["Networks"], &request);
+    value["HostConfig"] = host_config::show(vm, &asked, around);
+    value["Berth"] = placement(vm, around);
+    let mut mounts = memory(vm, &request);
+    mounts.extend(volumes(vm, around));
+    value["Mounts"] = Value::Array(mounts);
+    let config = &mut value["Config"];
+    config["OnBuild"] = asked["OnBuild"].clone();
+    for name in ["Cmd", "Entrypoint", "Volumes"] {
+        if config.get(name).is_none() {
+            config[name] = Value::Null;
+        }
+    }
+    // These are left out where there is nothing to say.
+    if let Some(check) = health_check(&request, around) {
+        config["Healthcheck"] = json!(check);
+    }
+    if let Some(shell) = request.shell.as_ref().filter(|shell| !shell.is_empty()) {
+        config["Shell"] = json!(shell);
+    }
+    for name in ["ArgsEscaped", "MacAddress", "NetworkDisabled"] {
+        if asked[name] == true || asked[name].as_str().is_some_and(|text| !text.is_empty()) {
+            config[name] = asked[name].clone();
+        }
+    }
+    value["Created"] = json!(time::show(vm.meta.created_at));
+    value["ExecIDs"] = Value::Null;
+    value
+}
+
+/// Its place on the default network stands beside `Networks`, too, where scripts look for it.
+fn show_default_network(settings: &mut Value) {
+    for (member, nothing) in [
+        ("EndpointID", json!("")),
+        ("Gateway", json!("")),
+        ("GlobalIPv6Address", json!("")),
+        ("GlobalIPv6PrefixLen", json!(0)),
+        ("IPAddress", json!("")),
+        ("IPPrefixLen", json!(0)),
+        ("IPv6Gateway", json!("")),
+        ("MacAddress", json!("")),
+    ] {
+        let shown = settings["Networks"][DEFAULT_NETWORK].get(member).cloned();
+        settings[member] = shown.filter(|shown| !shown.is_null()).unwrap_or(nothing);
+    }
+}
+
+/// The create request, if the container VM was made by one.
+pub fn read_request(vm: &ContainerVm) -> CreateRequest {
+    CreateRequest::read(checked_request(vm)).unwrap_or_default()
+}
+
+/// The same as it was let through; null if there is none.
+pub fn checked_request(vm: &ContainerVm) -> Value {
+    serde_json::from_str(&vm.spec.docker_request)
+        .ok()
+        .and_then(|body| crate::docker::fields::check_container_create(body).ok())
+        .unwrap_or_default()
+}
+
+/// The client's words over the image's.
+fn health_check(request: &CreateRequest, around: &Surroundings<'_>) -> Option<HealthWish> {
+    let image = around.image.and_then(|image| health::of_image(&image.document).0);
+    let merged = request.healthcheck.clone().unwrap_or_default().over(image);
+    (merged != HealthWish::default()).then_some(merged)
+}
+
+/// The tmpfs entries of `Mounts`. Docker Engine lists those of `--mount`, and not those of `--tmpfs`.
+fn memory(vm: &ContainerVm, request: &CreateRequest) -> Vec<Value> {
+    let by_flag = request.host_config.iter().flat_map(|host| host.tmpfs.iter().flatten());
+    let by_flag: Vec<String> = by_flag.map(|(path, _)| mounts::clean(path)).collect();
+    let all = vm.spec.confinement().tmpfs.iter();
+    let mounts = all.filter(|mount| !by_flag.contains(&mounts::clean(&mount.path))).map(|mount| {
+        json!({
+            "Type": "tmpfs", "Source": "", "Destination": mount.path, "Mode": "",
+            "RW": !mount.read_only, "Propagation": "",
+        })
+    });
+    mounts.collect()
+}
+
+/// Its volumes, among `Mounts`.
+pub fn volumes(vm: &ContainerVm, around: &Surroundings<'_>) -> Vec<Value> {
+    let shown = vm.spec.mounts().filter_map(|mount| {
+        let Mount::Volume(mount) = mount else { return None };
+        let (found, source) = around.volumes.iter().find(|(found, _)| found.id == mount.volume)?;
+        Some(json!({
+            "Type": "volume", "Name": found.name, "Source": source, "Destination": mount.path,
+            "Driver": volume::DRIVER, "Mode": if mount.read_only { "ro" } else { "z" },
+            "RW": !mount.read_only, "Propagation": "",
+        }))
+    });
+    shown.collect()
+}
+
+/// Paths that the client or the image declares, whatever is there, and what lies in the container's own
+/// disk.
+fn declared(vm: &ContainerVm, request: &CreateRequest, around: &Surroundings<'_>) -> Vec<String> {
+    let by_client = request.volumes.iter().flat_map(|paths| paths.keys());
+    let by_image = around.image.iter().flat_map(|image| &image.config.volumes);
+    let own = vm.spec.mounts().filter_map(|mount| match mount {
+        Mount::Own(path) => Some(path),
+        Mount::Volume(_) | Mount::Device(_) => None,
+    });
+    let mut paths: BTreeSet<String> = by_client.chain(by_image).cloned().collect();
+    let clean: BTreeSet<String> = paths.iter().map(|path| mounts::clean(path)).collect();
+    paths.extend(own.filter(|path| !clean.contains(path)));
+    paths.into_iter().collect()
+}
+
+fn state(vm: &ContainerVm) -> ContainerState {
+    let state = &vm.state;
+    let end = last_end(state);
+    let started = match state {
+        VmState::Running { started_at, .. } => Some(*started_at),
+        VmState::Pending { .. }
+        | VmState::Created
+        | VmState::Waiting { .. }
+        | VmState::Starting { .. }
+        | VmState::Exited { .. }
+        | VmState::Removing { .. } => end.and_then(|(_, started, _)| started),
+    };
+    let finished = end.filter(|_| has_run(vm)).map(|(_, _, finished)| finished);
+    let finished = finished.or(vm.ended_before);
+    let exit = end.map(|(exit, ..)| exit);
+    let restarting = vm.is_restarting();
+    // The engine counts one that is to be started again as running.
+    let running = matches!(state, VmState::Running { .. }) || restarting;
+    let refused = match state {
+        VmState::Pending { refused } | VmState::Waiting { refused, .. } => refused.as_ref(),
+        VmState::Created
+        | VmState::Starting { .. }
+        | VmState::Running { .. }
+        | VmState::Exited { .. }
+        | VmState::Removing { .. } => None,
+    };
+    let error = refused.map(ToString::to_string).or(exit.map(|exit| exit.error.clone()));
+    let show = |at: Option<Timestamp>| at.map_or_else(|| time::NEVER.to_owned(), time::show);
+    ContainerState {
+        status: Some(match status(vm) {
+            "paused" => ContainerStateStatusEnum::PAUSED,
+            "restarting" => ContainerStateStatusEnum::RESTARTING,
+            "running" => ContainerStateStatusEnum::RUNNING,
+            "exited" => ContainerStateStatusEnum::EXITED,
+            "removing" => ContainerStateStatusEnum::REMOVING,
+            _ => ContainerStateStatusEnum::CREATED,
+        }),
+        running: Some(running),
+        paused: Some(vm.is_paused()),
+        restarting: Some(restarting),
+        oom_killed: Some(exit.is_some_and(|exit| exit.oom_killed)),
+        dead: Some(false),
+        // The process has its number inside the guest only; Docker's is the host's.
+        pid: Some(0),
+        exit_code: Some(exit.map_or(0, |exit| i64::from(exit.code))),
+        error: Some(error.unwrap_or_default()),
+        started_at: Some(show(started)),
+        finished_at: Some(show(finished)),
+        health: None,
+    }
+}
+
+fn config(vm: &ContainerVm, request: &CreateRequest, around: &Surroundings<'_>) -> ContainerConfig {
+    let spec = &vm.spec;
+    let some = |list: &[String]| (!list.is_empty()).then(|| list.to_vec());
+    ContainerConfig {
+        hostname: Some(spec.hostname.clone()),
+        domainname: Some(spec.domain_name.clone()),
+        user: Some(spec.user.clone()),
+        attach_stdin: Some(request.attach_stdin.unwrap_or(false)),
+        attach_stdout: Some(request.attach_stdout.unwrap_or(false)),
+        attach_stderr: Some(request.attach_stderr.unwrap_or(false)),
+        exposed_ports: some(&spec.exposed_ports),
+        tty: Some(spec.tty),
+        open_stdin: Some(spec.open_stdin),
+        stdin_once: Some(spec.stdin_once),
+        env: Some(environment(vm, request)),
+        cmd: some(&spec.command),
+        image: Some(spec.image_reference.clone()),
+        volumes: some(&declared(vm, request, around)),
+        working_dir: Some(spec.working_directory.clone()),
+        // An empty list overrides the image's entrypoint, and null does not.
+        entrypoint: some(&spec.entrypoint).or(request
+            .entrypoint
+            .clone()
+            .map(|words| words.0)
+            .filter(Vec::is_empty)),
+        labels: Some(labels(vm, around).into_iter().collect()),
+        stop_signal: stop_signal(vm, request, around),
+        stop_timeout: request.stop_timeout.or_else(|| stop_timeout(vm)),
+        ..ContainerConfig::default()
+    }
+}
+
+/// In the words of the client, else of the image; nothing where neither says any.
+fn stop_signal(
+    vm: &ContainerVm,
+    request: &CreateRequest,
+    around: &Surroundings<'_>,
+) -> Option<String> {
+    let own = vm.spec.stop_signal;
+    let image = around.image.and_then(|image| image.config.stop_signal.as_ref());
+    let said = [request.stop_signal.as_ref(), image].into_iter().flatten();
+    let said = said.filter(|text| !text.is_empty()).find(|text| signal::parse(text) == Ok(own));
+    said.cloned().or_else(|| (own != signal::SIGTERM).then(|| signal::show(own)))
+}
+
+/// Of one that was not made by a request of Docker's; nothing for the usual grace.
+fn stop_timeout(vm: &ContainerVm) -> Option<i64> {
+    let seconds = vm.spec.stop_timeout_seconds.filter(|s| *s != STOP_TIMEOUT_SECONDS)?;
+    Some(if seconds == FOR_EVER { -1 } else { i64::from(seconds) })
+}
+
+/// The client's variables as it sent them, then the image's others, as Docker Engine orders them.
+fn environment(vm: &ContainerVm, request: &CreateRequest) -> Vec<String> {
+    fn name(entry: &str) -> &str {
+        entry.split_once('=').map_or(entry, |(name, _)| name)
+    }
+    let asked = request.env.as_deref().unwrap_or_default();
+    let names: BTreeSet<&str> = asked.iter().map(|entry| name(entry)).collect();
+    let others = vm.spec.environment.iter().filter(|entry| !names.contains(name(entry)));
+    asked.iter().chain(others).cloned().collect()
+}
+
+#[cfg(test)]
+pub mod tests {
+    use super::super::volume::tests::volume;
+    use super::spec::Wanted;
+    use super::spec::tests::merged;
+    use super::*;
+    use berth_model::image::ImageConfig;
+    use berth_model::{EndpointId, Epoch, Explanation, HostId, Meta, Resources, VolumeMount};
+
+    pub fn vm(state: VmState, wanted: Wanted) -> ContainerVm {
+        let config = ImageConfig { command: vec!["sh".into()], ..ImageConfig::default() };
+        ContainerVm {
+            numa: berth_model::NumaNodes::NONE,
+            reservation: None,
+            displaced: false,
+            paused: None,
+            restarts: berth_model::Restarts::default(),
+            visited: false,
+            health: None,
+            comes_back: false,
+            ended_before: None,
+            failed_on: Box::default(),
+            id: ContainerId::from_bytes([7; 32]),
+            name: "web".to_owned(),
+            spec: std::sync::Arc::new(merged(wanted, config).unwrap().spec),
+            state,
+            epoch: Epoch(1),
+            datastore: None,
+            last_host: None,
+            meta: Meta {
+                endpoint: EndpointId::from_bytes([9; 16]),
+                created: 4,
+                modified: 5,
+                created_at: Timestamp(1_700_000_000_000),
+                labels: BTreeMap::new(),
+            },
+        }
+    }
+
+    pub fn running() -> VmState {
+        VmState::Running {
+            host: HostId::from_bytes([1; 16]),
+            charge: Resources::default(),
+            started_at: Timestamp(1_700_000_001_000),
+            stop: None,
+        }
+    }
+
+    pub fn exited(code: i32) -> VmState {
+        VmState::Exited {
+            exit: Exit { code, oom_killed: false, error: String::new() },
+            started_at: Some(Timestamp(1_700_000_001_000)),
+            finished_at: Timestamp(1_700_000_002_000),
+        }
+    }
+
+    #[test]
+    fn each_state_has_docker_s_word_and_what_belongs_to_it() {
+        let show = |state| inspect(&vm(state, Wanted::default()), &Surroundings::default());
+        let waiting = show(VmState::Waiting { refused: Some(Explanation::default()), ended: None });
+        assert_eq!(waiting["State"]["Status"], "created");
+        assert_eq!(waiting["State"]["Error"], "0 of 0 hosts fit");
+        let up = show(running());
+        assert_eq!(
+            (&up["State"]["Status"], &up["State"]["Running"]),
+            (&json!("running"), &json!(true))
+        );
+        assert_eq!(up["State"]["FinishedAt"], time::NEVER);
+        let down = show(exited(3));
+        assert_eq!(
+            (&down["State"]["Status"], &down["State"]["ExitCode"]),
+            (&json!("exited"), &json!(3))
+        );
+        // The engine goes on showing when the run before ended.
+        let ended_before = Some(Timestamp(1_700_000_002_000));
+        let again = ContainerVm { ended_before, ..vm(running(), Wanted::default()) };
+        let again = inspect(&again, &Surroundings::default());
+        assert_eq!(again["State"]["FinishedAt"], down["State"]["FinishedAt"]);
+        assert_eq!(down["Name"], "/web");
+        assert_eq!(down["Created"], "2023-11-14T22:13:20.000000000Z");
+    }
+
+    #[test]
+    fn one_whose_process_never_started_is_as_it_was_created() {
+        let failed = VmState::Exited {
+            exit: Exit { code: 127, oom_killed: false, error: "no such file".to_owned() },
+            started_at: None,
+            finished_at: Timestamp(1_700_000_002_000),
+        };
+        let mut vm = vm(failed, Wanted::default());
+        let state = inspect(&vm, &Surroundings::default())["State"].take();
+        assert_eq!((&state["Status"], &state["ExitCode"]), (&json!("created"), &json!(127)));
+        assert_eq!(state["FinishedAt"], time::NEVER);
+        vm.ended_before = Some(Timestamp(1_700_000_001_000));
+        assert_eq!(status(&vm), "exited", "an earlier one did");
+    }
+
+    #[test]
+    fn what_was_not_said_is_null_or_left_out_as_the_engine_does() {
+        let show = |body: Value| {
+            let mut vm = vm(running(), Wanted::default());
+            let spec = std::sync::Arc::make_mut(&mut vm.spec);
+            (spec.command, spec.entrypoint) = (vec![], vec!["sh".to_owned()]);
+            (spec.stop_signal, spec.docker_request) = (9, body.to_string());
+            inspect(&vm, &Surroundings::default())["Config"].take()
+        };
+        let bare = show(json!({}));
+        for name in ["Cmd", "Volumes", "OnBuild"] {
+            assert_eq!(bare.get(name), Some(&Value::Null), "{name}");
+        }
+        for name in ["Healthcheck", "Shell", "StopTimeout"] {
+            assert_eq!(bare.get(name), None, "{name}");
+        }
+        assert_eq!(bare["StopSignal"], "SIGKILL");
+        let said = show(json!({"StopSignal": "9", "StopTimeout": 10, "Shell": ["sh"]}));
+        assert_eq!((&said["StopSignal"], &said["StopTimeout"]), (&json!("9"), &json!(10)));
+        assert_eq!(said["Shell"], json!(["sh"]));
+    }
+
+    #[test]
+    fn a_volume_is_a_mount_and_what_is_declared_stays_so() {
+        let mount = VolumeMount {
+            volume: volume("data").id,
+            path: "/var/lib".to_owned(),
+            read_only: true,
+            copy: true,
+            keep: false,
+            subpath: String::new(),
+            found: None,
+        };
+        let texts = [Mount::Volume(mount).text(), "/own".to_owned()];
+        let mut vm = vm(running(), Wanted { volumes: texts.into(), ..Wanted::default() });
+        std::sync::Arc::make_mut(&mut vm.spec).docker_request =
+            json!({"Volumes": {"/var/lib/": {}}}).to_string();
+        let volumes = [volume("data")];
+        let around = Surroundings {
+            volumes: volumes.iter().map(|volume| (volume, "ssd:volumes/x".to_owned())).collect(),
+            ..Surroundings::default()
+        };
+        let shown = inspect(&vm, &around);
+        assert_eq!(
+            shown["Mounts"],
+            json!([{
+                "Type": "volume", "Name": "data", "Source": "ssd:volumes/x", "Destination": "/var/lib",
+                "Driver": "local", "Mode": "ro", "RW": false, "Propagation": "",
+            }])
+        );
+        assert_eq!(shown["Config"]["Volumes"], json!({"/own": {}, "/var/lib/": {}}));
+    }
+}

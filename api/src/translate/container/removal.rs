@@ -1,0 +1,222 @@
+//! What `docker rmi` takes away, and when it must not, as the engine decides and words it.
+
+use berth_model::{ContainerVm, Image, LayerId, VmState};
+use serde_json::{Value, json};
+use sha2::{Digest as _, Sha256};
+use std::collections::BTreeSet;
+
+/// What is to be committed, and what the client is told once it is.
+#[derive(Debug, PartialEq)]
+pub struct Removal {
+    pub references: Vec<String>,
+    /// The image goes too.
+    pub whole: bool,
+    pub answer: Vec<Value>,
+    /// Bytes of layers that no other image has.
+    pub freed: u64,
+}
+
+/// Why not, in the engine's words.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct Conflict(pub String);
+
+/// What stands around an image.
+pub struct Around<'a> {
+    /// Container VMs of it.
+    pub users: Vec<&'a ContainerVm>,
+    /// Layers that other images have too.
+    pub shared: BTreeSet<LayerId>,
+}
+
+/// `asked` is the name as the client wrote it; `reference` what it stands for, unless it is an id.
+pub fn plan(
+    image: &Image,
+    asked: &str,
+    reference: Option<&str>,
+    force: bool,
+    around: &Around<'_>,
+) -> Result<Removal, Conflict> {
+    let all = &image.references;
+    let mut taken: Vec<String> = Vec::new();
+    match reference {
+        Some(reference) => {
+            if !force
+                && is_single(all)
+                && let Some(user) = around.users.first()
+            {
+                return Err(Conflict(format!(
+                    "conflict: unable to remove repository reference {asked:?} (must force) - \
+                     container {} is using its referenced image {}",
+                    user.id.short(),
+                    image.id.short()
+                )));
+            }
+            taken.push(reference.to_owned());
+            // Digests of a name go with its last tag.
+            let name = name_of(reference);
+            let left = all.iter().filter(|other| *other != reference && name_of(other) == name);
+            if !reference.contains('@') && left.clone().all(|other| other.contains('@')) {
+                taken.extend(left.cloned());
+            }
+            if taken.len() < all.len() {
+                return Ok(untag(taken));
+            }
+            // Nothing is left to call it by; it goes, unless it is used.
+            if conflict(image, 0, force, around).is_err() {
+                return Ok(untag(taken));
+            }
+        }
+        None => {
+            let left = if is_single(all) { 0 } else { all.len() };
+            conflict(image, left, force, around)?;
+            taken.extend(all.iter().cloned());
+        }
+    }
+    let mut removal = untag(taken);
+    removal.whole = true;
+    removal.answer.push(json!({"Deleted": format!("sha256:{}", image.id)}));
+    let own = |layer: &berth_model::image::ImageLayer| !around.shared.contains(&layer.id);
+    let chains = chain_ids(image.layers.iter().map(|layer| layer.id));
+    for (layer, chain) in image.layers.iter().zip(chains).rev().filter(|(layer, _)| own(layer)) {
+        removal.answer.push(json!({"Deleted": format!("sha256:{}", hex(&chain))}));
+        removal.freed += layer.size.0;
+    }
+    Ok(removal)
+}
+
+fn untag(references: Vec<String>) -> Removal {
+    let answer = references.iter().map(|reference| json!({"Untagged": reference})).collect();
+    Removal { references, whole: false, answer, freed: 0 }
+}
+
+/// `references` is how many it would still have.
+fn conflict(
+    image: &Image,
+    references: usize,
+    force: bool,
+    around: &Around<'_>,
+) -> Result<(), Conflict> {
+    let told = |must: &str, why: String| {
+        Err(Conflict(format!("conflict: unable to delete {} ({must}) - {why}", image.id.short())))
+    };
+    let runs =
+        |vm: &&&ContainerVm| matches!(vm.state, VmState::Running { .. } | VmState::Starting { .. });
+    if let Some(user) = around.users.iter().find(runs) {
+        let why = format!("image is being used by running container {}", user.id.short());
+        return told("cannot be forced", why);
+    }
+    if force {
+        return Ok(());
+    }
+    if references > 0 {
+        return told("must be forced", "image is referenced in multiple repositories".to_owned());
+    }
+    if let Some(user) = around.users.first() {
+        let why = format!("image is being used by stopped container {}", user.id.short());
+        return told("must be forced", why);
+    }
+    Ok(())
+}
+
+/// At most one tag, and all of one name.
+fn is_single(references: &BTreeSet<String>) -> bool {
+    let tags = references.iter().filter(|reference| !reference.contains('@')).count();
+    let names: BTreeSet<&str> = references.iter().map(|reference| name_of(reference)).collect();
+    names.len() == 1 && tags <= 1
+}
+
+/// Without tag or digest.
+pub fn name_of(reference: &str) -> &str {
+    match reference.split_once('@') {
+        Some((name, _)) => name,
+        None => match reference.rsplit_once(':') {
+            Some((name, tag)) if !tag.contains('/') => name,
+            Some(_) | None => reference,
+        },
+    }
+}
+
+/// What the engine calls a layer by: it and all those below.
+fn chain_ids(layers: impl Iterator<Item = LayerId>) -> Vec<[u8; 32]> {
+    let mut chain: Vec<[u8; 32]> = Vec::new();
+    for layer in layers {
+        chain.push(match chain.last() {
+            None => *layer.as_bytes(),
+            Some(below) => Sha256::digest(format!("sha256:{} sha256:{layer}", hex(below))).into(),
+        });
+    }
+    chain
+}
+
+fn hex(bytes: &[u8; 32]) -> String {
+    LayerId::from_bytes(*bytes).to_string()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::spec::Wanted;
+    use super::super::spec::tests::image;
+    use super::*;
+    use crate::translate::container::tests::{exited, running, vm};
+    use berth_model::Bytes;
+    use berth_model::image::{ImageConfig, ImageLayer};
+
+    fn called(references: &[&str]) -> Image {
+        let mut image = image(ImageConfig::default());
+        image.references = references.iter().map(|reference| (*reference).to_owned()).collect();
+        let layer =
+            |n: u8| ImageLayer { id: LayerId::from_bytes([n; 32]), size: Bytes(u64::from(n)) };
+        image.layers = vec![layer(1), layer(2)];
+        image
+    }
+
+    /// `D` for each thing deleted, else the name taken away; or the conflict.
+    fn check(image: &Image, asked: &str, force: bool, users: &[VmState]) -> String {
+        let reference = (!asked.starts_with("0101")).then_some(asked);
+        let vms: Vec<_> = users.iter().map(|state| vm(state.clone(), Wanted::default())).collect();
+        let shared = BTreeSet::from([LayerId::from_bytes([1; 32])]);
+        let around = Around { users: vms.iter().collect(), shared };
+        match plan(image, asked, reference, force, &around) {
+            Err(conflict) => conflict.to_string(),
+            Ok(removal) => {
+                let word = |line: &Value| line["Untagged"].as_str().unwrap_or("D").to_owned();
+                removal.answer.iter().map(word).collect::<Vec<_>>().join(" ")
+            }
+        }
+    }
+
+    #[test]
+    fn the_last_name_takes_the_image_and_its_own_layers_with_it() {
+        let digest = format!("a@sha256:{}", "0".repeat(64));
+        assert_eq!(
+            check(&called(&["a:1", &digest]), "a:1", false, &[]),
+            format!("a:1 {digest} D D")
+        );
+        assert_eq!(check(&called(&["a:1", "a:2"]), "a:1", false, &[]), "a:1");
+        assert_eq!(check(&called(&["a:1", "b:1"]), "0101", true, &[]), "a:1 b:1 D D");
+        assert_eq!(check(&called(&[]), "0101", false, &[]), "D D");
+    }
+
+    #[test]
+    fn what_is_used_stays_and_says_by_whom() {
+        let one = called(&["a:1"]);
+        let said = check(&one, "a:1", false, &[exited(0)]);
+        assert!(said.starts_with("conflict: unable to remove repository reference \"a:1\" (must"));
+        let said = check(&one, "0101", false, &[exited(0)]);
+        assert!(said.contains("(must be forced) - image is being used by stopped container"));
+        let said = check(&one, "0101", true, &[running()]);
+        assert!(said.contains("(cannot be forced) - image is being used by running container"));
+        assert_eq!(check(&one, "a:1", true, &[running()]), "a:1");
+        assert_eq!(check(&one, "a:1", true, &[exited(0)]), "a:1 D D");
+        let said = check(&called(&["a:1", "b:1"]), "0101", false, &[]);
+        assert!(said.contains("image is referenced in multiple repositories"));
+    }
+
+    #[test]
+    fn a_chain_of_one_layer_is_that_layer() {
+        let chain = chain_ids([[1; 32], [2; 32]].map(LayerId::from_bytes).into_iter());
+        assert_eq!(chain[0], [1; 32]);
+        assert_ne!(chain[1], [2; 32]);
+    }
+}

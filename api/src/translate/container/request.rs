@@ -1,0 +1,480 @@
+//! The body of `POST /containers/create`, as far as it is honoured.
+//!
+//! Read from what `fields` let through, so that nothing in here can be asked for and be ignored.
+
+use super::confinement::{self, UlimitWish};
+use super::devices::DeviceMapping;
+use super::health::HealthWish;
+use super::log::LogWish;
+use super::restart::{self, RestartWish};
+use super::spec::{DiskSize, FOR_EVER, MEMORY_MIN, Wanted};
+use super::{host_config, signal};
+use crate::translate::Invalid;
+use crate::translate::network::nic::EndpointRequest;
+use crate::translate::network::ports::Binding;
+use crate::translate::volume::mounts::Mount;
+use berth_model::container::NetworkMode;
+use berth_model::{Bytes, MilliCpus, RestartPolicy, notation};
+use serde::{Deserialize, Deserializer};
+use serde_json::Value;
+use std::collections::BTreeMap;
+
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct CreateRequest {
+    pub hostname: Option<String>,
+    pub domainname: Option<String>,
+    pub user: Option<String>,
+    pub attach_stdin: Option<bool>,
+    pub attach_stdout: Option<bool>,
+    pub attach_stderr: Option<bool>,
+    pub exposed_ports: Option<BTreeMap<String, Value>>,
+    pub tty: Option<bool>,
+    pub open_stdin: Option<bool>,
+    pub stdin_once: Option<bool>,
+    pub env: Option<Vec<String>>,
+    pub cmd: Option<Words>,
+    pub image: Option<String>,
+    pub volumes: Option<BTreeMap<String, Value>>,
+    pub working_dir: Option<String>,
+    pub entrypoint: Option<Words>,
+    pub network_disabled: Option<bool>,
+    pub mac_address: Option<String>,
+    pub labels: Option<BTreeMap<String, String>>,
+    pub stop_signal: Option<String>,
+    pub stop_timeout: Option<i64>,
+    pub healthcheck: Option<HealthWish>,
+    pub shell: Option<Vec<String>>,
+    /// Only shown by inspect, as is the next.
+    pub on_build: Option<Vec<String>>,
+    pub args_escaped: Option<bool>,
+    pub host_config: Option<HostConfig>,
+    pub networking_config: Option<NetworkingConfig>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct HostConfig {
+    pub memory: Option<i64>,
+    pub memory_swap: Option<i64>,
+    pub memory_swappiness: Option<i64>,
+    pub cpu_period: Option<i64>,
+    pub cpu_quota: Option<i64>,
+    pub nano_cpus: Option<i64>,
+    pub binds: Option<Vec<String>>,
+    pub mounts: Option<Vec<Mount>>,
+    pub devices: Option<Vec<DeviceMapping>>,
+    pub device_cgroup_rules: Option<Vec<String>>,
+    pub volume_driver: Option<String>,
+    pub volumes_from: Option<Vec<String>>,
+    #[serde(rename = "ContainerIDFile")]
+    pub container_id_file: Option<String>,
+    pub network_mode: Option<String>,
+    pub links: Option<Vec<String>>,
+    pub port_bindings: Option<BTreeMap<String, Option<Vec<Binding>>>>,
+    pub publish_all_ports: Option<bool>,
+    pub auto_remove: Option<bool>,
+    pub console_size: Option<[u16; 2]>,
+    pub dns: Option<Vec<String>>,
+    pub dns_search: Option<Vec<String>>,
+    pub extra_hosts: Option<Vec<String>>,
+    pub storage_opt: Option<BTreeMap<String, String>>,
+    pub shm_size: Option<i64>,
+    pub cpu_shares: Option<i64>,
+    pub cpuset_cpus: Option<String>,
+    pub memory_reservation: Option<i64>,
+    pub pids_limit: Option<i64>,
+    pub init: Option<bool>,
+    pub ulimits: Option<Vec<UlimitWish>>,
+    pub restart_policy: Option<RestartWish>,
+    pub log_config: Option<LogWish>,
+    pub cap_add: Option<Vec<String>>,
+    pub cap_drop: Option<Vec<String>>,
+    pub dns_options: Option<Vec<String>>,
+    pub group_add: Option<Vec<String>>,
+    pub oom_score_adj: Option<i64>,
+    pub readonly_rootfs: Option<bool>,
+    pub security_opt: Option<Vec<String>>,
+    pub tmpfs: Option<BTreeMap<String, String>>,
+    pub sysctls: Option<BTreeMap<String, String>>,
+    pub masked_paths: Option<Vec<String>>,
+    pub readonly_paths: Option<Vec<String>>,
+    /// Only shown by inspect, as are the next two.
+    pub annotations: Option<BTreeMap<String, String>>,
+    pub cpu_count: Option<i64>,
+    pub cpu_percent: Option<i64>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct NetworkingConfig {
+    pub endpoints_config: Option<BTreeMap<String, Option<EndpointRequest>>>,
+}
+
+/// A command line: a list of words, or one text that is one word.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Words(pub Vec<String>);
+
+impl<'de> Deserialize<'de> for Words {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        #[derive(Deserialize)]
+        #[serde(untagged)]
+        enum Form {
+            One(String),
+            Many(Vec<String>),
+        }
+        Ok(match Form::deserialize(deserializer)? {
+            Form::One(word) => Words(vec![word]),
+            Form::Many(words) => Words(words),
+        })
+    }
+}
+
+const CPU_PERIOD_DEFAULT: u64 = 100_000;
+
+/// What an engine without swap warns of.
+pub const NO_SWAP: &str = "Your kernel does not support swap limit capabilities or the cgroup is not \
+     mounted. Memory limited without swap.";
+
+impl CreateRequest {
+    /// Reads what `fields::check_container_create` let through.
+    pub fn read(checked: Value) -> Result<Self, Invalid> {
+        serde_json::from_value(checked)
+            .map_err(|error| Invalid::bad(format!("invalid container configuration: {error}")))
+    }
+
+    /// What it asks for, in our terms; volumes apart, which `mounts` reads, and the image's part not yet
+    /// merged in.
+    pub fn wanted(&self) -> Result<Wanted, Invalid> {
+        let nothing = HostConfig::default();
+        let host = self.host_config.as_ref().unwrap_or(&nothing);
+        let memory = host.memory()?;
+        let cpu_shares = host.cpu_shares()?;
+        Ok(Wanted {
+            entrypoint: self.entrypoint.clone().map(|words| words.0),
+            command: self.cmd.clone().map(|words| words.0).unwrap_or_default(),
+            environment: self.env.clone().unwrap_or_default(),
+            working_directory: self.working_dir.clone().unwrap_or_default(),
+            user: self.user.clone().unwrap_or_default(),
+            hostname: self.hostname.clone().unwrap_or_default(),
+            domain_name: self.domainname.clone().unwrap_or_default(),
+            tty: self.tty.unwrap_or(false),
+            open_stdin: self.open_stdin.unwrap_or(false),
+            stdin_once: self.stdin_once.unwrap_or(false),
+            stop_signal: match self.stop_signal.as_deref() {
+                None | Some("") => None,
+                Some(text) => Some(signal::parse(text)?),
+            },
+            stop_timeout: self.stop_timeout.map(|s| u32::try_from(s).unwrap_or(FOR_EVER)),
+            cpu: host.cpu()?,
+            memory,
+            swap: host.asks_for_swap(memory)?,
+            disk: host.disk()?,
+            network: Some(self.network(host)?),
+            auto_remove: host.auto_remove.unwrap_or(false),
+            volumes: Vec::new(),
+            exposed_ports: self.exposed_ports.iter().flat_map(|all| all.keys().cloned()).collect(),
+            extra_hosts: host
+                .extra_hosts
+                .iter()
+                .flatten()
+                .map(|line| extra_host(line))
+                .collect::<Result<_, _>>()?,
+            dns: host.dns.clone().unwrap_or_default(),
+            dns_search: host.dns_search.clone().unwrap_or_default(),
+            shm_size: match host.shm_size.unwrap_or(0) {
+                0 => None,
+                size => Some(bytes("ShmSize", size)?),
+            },
+            labels: self.labels.clone().unwrap_or_default(),
+            confinement: confinement::read(host)?,
+            memory_reservation: host.memory_reservation()?,
+            cpu_shares,
+            shares_warning: host.shares_warning(host_config::cpu_shares(cpu_shares, None)),
+            restart: host.restart()?,
+            health: self.healthcheck.clone().unwrap_or_default(),
+            shell: self.shell.clone().unwrap_or_default(),
+            log: host.log_config.clone().unwrap_or_default(),
+        })
+    }
+
+    /// Rows and columns that the client's terminal had, if it told them.
+    pub fn console_size(&self) -> Option<(u16, u16)> {
+        let [rows, columns] = self.host_config.as_ref()?.console_size?;
+        (rows > 0 && columns > 0).then_some((rows, columns))
+    }
+
+    /// Only whether there are any: which, `nic::wishes` says.
+    fn network(&self, host: &HostConfig) -> Result<NetworkMode, Invalid> {
+        let mode = host.network_mode.as_deref().unwrap_or_default();
+        let disabled = self.network_disabled.unwrap_or(false) || mode == "none";
+        let named = self.networking_config.iter().flat_map(|c| c.endpoints_config.iter().flatten());
+        for (name, _) in named {
+            if disabled != (name == "none") {
+                return Err(Invalid::bad(format!(
+                    "conflicting options: network mode {mode:?} and a connection to {name:?}"
+                )));
+            }
+        }
+        if !disabled {
+            return Ok(NetworkMode::Egress);
+        }
+        let binds = host.port_bindings.iter().flat_map(BTreeMap::values).flatten();
+        if host.publish_all_ports.unwrap_or(false) || binds.flatten().next().is_some() {
+            return Err(Invalid::bad(
+                "conflicting options: a container without networks publishes no ports; leave -p and -P \
+                 out, or give it a network",
+            ));
+        }
+        Ok(NetworkMode::None)
+    }
+}
+
+impl HostConfig {
+    /// A container that removes itself cannot be started again.
+    fn restart(&self) -> Result<RestartPolicy, Invalid> {
+        let policy =
+            restart::read(self.restart_policy.as_ref().unwrap_or(&RestartWish::default()))?;
+        if policy != RestartPolicy::No && self.auto_remove.unwrap_or(false) {
+            return Err(Invalid::bad("can't create 'AutoRemove' container with restart policy"));
+        }
+        Ok(policy)
+    }
+
+    pub fn memory_reservation(&self) -> Result<Option<Bytes>, Invalid> {
+        match self.memory_reservation.unwrap_or(0) {
+            0 => Ok(None),
+            memory => match bytes("MemoryReservation", memory)? {
+                small if small < MEMORY_MIN => {
+                    Err(Invalid::bad("Minimum memory reservation allowed is 6MB"))
+                }
+                memory => Ok(Some(memory)),
+            },
+        }
+    }
+
+    pub fn cpu_shares(&self) -> Result<Option<u16>, Invalid> {
+        let shares = self.cpu_shares.unwrap_or(0);
+        if shares == 0 {
+            return Ok(None);
+        }
+        let ours = u64::try_from(shares).ok().and_then(our_shares);
+        let ours = ours.and_then(|ours| u16::try_from(ours).ok());
+        ours.filter(|ours| (1..=10_000).contains(ours)).map(Some).ok_or_else(|| {
+            Invalid::bad(format!("CpuShares must be from 2 to 102400, but are {shares}"))
+        })
+    }
+
+    /// What its owner should know if the CPU shares that it asks for count as others.
+    pub fn shares_warning(&self, counted: u64) -> Option<String> {
+        let asked = self.cpu_shares.filter(|asked| u64::try_from(*asked) != Ok(counted))?;
+        Some(format!("CpuShares {asked} count as {counted}: they are kept in hundredths of 1024"))
+    }
+
+    pub fn memory(&self) -> Result<Option<Bytes>, Invalid> {
+        match self.memory.unwrap_or(0) {
+            0 => Ok(None),
+            memory => bytes("Memory", memory).map(Some),
+        }
+    }
+
+    /// Whether there is to be swap beside `memory`, which a container VM does not have.
+    pub fn asks_for_swap(&self, memory: Option<Bytes>) -> Result<bool, Invalid> {
+        let both = match self.memory_swap.unwrap_or(0) {
+            0 => return Ok(false),
+            // As much as there is.
+            -1 => return Ok(true),
+            both => bytes("MemorySwap", both)?,
+        };
+        match memory {
+            None => Err(Invalid::bad(
+                "You should always set the Memory limit when using Memoryswap limit, see usage",
+            )),
+            Some(memory) if both < memory => Err(Invalid::bad(
+                "Minimum memoryswap limit should be larger than memory limit, see usage",
+            )),
+            Some(memory) => Ok(both > memory),
+        }
+    }
+
+    pub fn cpu(&self) -> Result<Option<MilliCpus>, Invalid> {
+        let nano = self.nano_cpus.unwrap_or(0);
+        let quota = self.cpu_quota.unwrap_or(0);
+        let period = self.cpu_period.unwrap_or(0);
+        if nano != 0 && (quota > 0 || period != 0) {
+            return Err(Invalid::bad(
+                "Conflicting options: Nano CPUs and CPU Period or Quota cannot both be set.",
+            ));
+        }
+        if nano != 0 {
+            return match u64::try_from(nano) {
+                Ok(nano) if nano >= 10_000_000 => {
+                    exact_milli(nano, 1_000_000_000, "--cpus").map(Some)
+                }
+                Ok(_) | Err(_) => Err(Invalid::bad("range of CPUs is from 0.01 up")),
+            };
+        }
+        // A quota of 0 or -1 is none; a period alone then limits nothing.
+        let Ok(quota) = u64::try_from(quota) else { return Ok(None) };
+        if quota == 0 {
+            return Ok(None);
+        }
+        let period = match period {
+            0 => CPU_PERIOD_DEFAULT,
+            period => {
+                u64::try_from(period).ok().filter(|p| (1_000..=1_000_000).contains(p)).ok_or_else(
+                    || Invalid::bad("CPU cfs period can not be less than 1ms or larger than 1s"),
+                )?
+            }
+        };
+        if quota < 1_000 {
+            return Err(Invalid::bad("CPU cfs quota can not be less than 1ms (i.e. 1000)"));
+        }
+        exact_milli(quota, period, "--cpu-quota over --cpu-period").map(Some)
+    }
+
+    fn disk(&self) -> Result<Option<DiskSize>, Invalid> {
+        let mut disk = None;
+        for (name, value) in self.storage_opt.iter().flatten() {
+            if name != "size" {
+                return Err(Invalid::bad(format!(
+                    "storage option {name} is unknown; only size can be given"
+                )));
+            }
+            disk = Some(DiskSize(size(value)?));
+        }
+        Ok(disk)
+    }
+}
+
+/// Docker's 1,024 is our 100: what counts is how they compare.
+pub fn our_shares(docker_s: u64) -> Option<u64> {
+    docker_s.checked_mul(100).map(|shares| shares.div_ceil(1024))
+}
+
+/// `part` of `whole` CPUs in thousandths, if it is a whole number of them.
+fn exact_milli(part: u64, whole: u64, option: &str) -> Result<MilliCpus, Invalid> {
+    let scaled = part.saturating_mul(1000);
+    if scaled.is_multiple_of(whole) && scaled < u64::MAX {
+        Ok(MilliCpus(scaled / whole))
+    } else {
+        Err(Invalid::bad(format!("{option} must come to a whole number of thousandths of a CPU")))
+    }
+}
+
+fn bytes(name: &str, value: i64) -> Result<Bytes, Invalid> {
+    u64::try_from(value)
+        .map(Bytes)
+        .map_err(|_| Invalid::bad(format!("{name} must not be negative, but is {value}")))
+}
+
+/// `10G`, `512m`, `1048576`.
+pub fn size(text: &str) -> Result<Bytes, Invalid> {
+    let wrong = || Invalid::bad(format!("invalid size: {text:?}; write it as 10G or 512M"));
+    notation::size(text, Bytes(1)).filter(|size| size.0 > 0).ok_or_else(wrong)
+}
+
+/// `name:address`.
+fn extra_host(line: &str) -> Result<(String, String), Invalid> {
+    let (name, address) = line
+        .split_once([':', '='])
+        .filter(|(name, _)| !name.is_empty())
+        .ok_or_else(|| Invalid::bad(format!("bad format for add-host: {line:?}")))?;
+    if address == "host-gateway" {
+        return Err(Invalid::NotYet(
+            "host-gateway is not supported yet; give an address".to_owned(),
+        ));
+    }
+    let bare = address.trim_start_matches('[').trim_end_matches(']');
+    match bare.parse::<std::net::IpAddr>() {
+        Ok(address) => Ok((name.to_owned(), address.to_string())),
+        Err(_) => Err(Invalid::bad(format!("invalid IP address in add-host: {address:?}"))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    fn wanted(body: Value) -> Result<Wanted, Invalid> {
+        CreateRequest::read(body)?.wanted()
+    }
+
+    fn host(member: &str, value: Value) -> Result<Wanted, Invalid> {
+        wanted(json!({"HostConfig": {member: value}}))
+    }
+
+    #[test]
+    fn a_command_may_be_a_list_or_one_word() {
+        assert_eq!(wanted(json!({"Cmd": "a b"})).unwrap().command, ["a b"]);
+        assert_eq!(wanted(json!({"Cmd": ["a", "b"]})).unwrap().command, ["a", "b"]);
+        assert_eq!(wanted(json!({"Cmd": null})).unwrap().command, [""; 0]);
+        assert_eq!(wanted(json!({"Entrypoint": []})).unwrap().entrypoint, Some(vec![]));
+    }
+
+    #[test]
+    fn cpus_are_exact_or_refused() {
+        let cpu = |member, value: i64| host(member, json!(value)).map(|w| w.cpu);
+        assert_eq!(cpu("NanoCpus", 1_500_000_000).unwrap(), Some(MilliCpus(1500)));
+        assert_eq!(cpu("NanoCpus", 0).unwrap(), None);
+        assert!(cpu("NanoCpus", 1).is_err());
+        assert!(cpu("NanoCpus", 100_000_001).is_err());
+        assert_eq!(cpu("CpuQuota", 50_000).unwrap(), Some(MilliCpus(500)));
+        assert_eq!(cpu("CpuQuota", -1).unwrap(), None);
+        let both = json!({"HostConfig": {"NanoCpus": 1_000_000_000, "CpuQuota": 50_000}});
+        assert!(wanted(both).unwrap_err().to_string().starts_with("Conflicting options"));
+    }
+
+    #[test]
+    fn shares_that_count_as_others_are_warned_of() {
+        let check = |shares: i64| host("CpuShares", json!(shares)).unwrap().shares_warning;
+        let warning = "CpuShares 2 count as 10: they are kept in hundredths of 1024";
+        assert_eq!(check(2).as_deref(), Some(warning));
+        assert!(check(1000).is_some());
+        for exact in [0, 10, 512, 1024, 2048] {
+            assert_eq!(check(exact), None, "{exact}");
+        }
+    }
+
+    #[test]
+    fn swap_is_known_to_be_asked_for_and_makes_sense_or_is_refused() {
+        let both = |memory: i64, swap: i64| {
+            let host = json!({"Memory": memory << 20, "MemorySwap": swap});
+            wanted(json!({"HostConfig": host})).map(|wanted| wanted.swap)
+        };
+        assert_eq!(both(64, 64 << 20), Ok(false));
+        assert_eq!(both(64, 0), Ok(false));
+        assert_eq!(both(64, 128 << 20), Ok(true));
+        assert_eq!(both(64, -1), Ok(true));
+        assert_eq!(both(0, -1), Ok(true));
+        assert!(both(64, 32 << 20).unwrap_err().to_string().starts_with("Minimum memoryswap"));
+        assert!(both(0, 64 << 20).is_err() && both(64, -2).is_err());
+    }
+
+    #[test]
+    fn sizes_and_hosts_are_read_strictly() {
+        let disk = |text: &str| host("StorageOpt", json!({"size": text})).map(|w| w.disk);
+        assert_eq!(disk("10G").unwrap(), Some(DiskSize(Bytes::gib(10))));
+        assert!(disk("ten").is_err() && disk("10X").is_err() && disk("99999999999T").is_err());
+        assert!(host("StorageOpt", json!({"dm.basesize": "1"})).is_err());
+        let hosts = host("ExtraHosts", json!(["a:1.2.3.4", "b=::1"])).unwrap().extra_hosts;
+        assert_eq!(hosts, [("a".into(), "1.2.3.4".into()), ("b".into(), "::1".into())]);
+        assert!(host("ExtraHosts", json!(["a"])).is_err());
+        let gateway = host("ExtraHosts", json!(["a:host-gateway"]));
+        assert!(matches!(gateway, Err(Invalid::NotYet(_))));
+        assert!(host("Memory", json!(-1)).is_err());
+        assert!(host("ShmSize", json!(-1)).is_err());
+        assert!(host("Binds", json!("x")).is_err());
+    }
+
+    #[test]
+    fn no_network_is_none_by_either_word() {
+        assert_eq!(host("NetworkMode", json!("none")).unwrap().network, Some(NetworkMode::None));
+        let disabled = wanted(json!({"NetworkDisabled": true})).unwrap();
+        assert_eq!(disabled.network, Some(NetworkMode::None));
+        let conflict = json!({"HostConfig": {"NetworkMode": "none"},
+            "NetworkingConfig": {"EndpointsConfig": {"bridge": {}}}});
+        assert!(wanted(conflict).is_err());
+    }
+}

@@ -1,0 +1,331 @@
+//! What a container VM is to be: the client's wishes over the image's config over the endpoint's
+//! defaults. Docker's create and `/v1` both end here.
+
+use super::health::{self, HealthWish};
+use super::log::{self, LogWish};
+use super::request::NO_SWAP;
+use super::{confinement, signal};
+use crate::translate::Invalid;
+use crate::translate::volume::mounts;
+use berth_model::container::{BOOT_LABEL, COLD_BOOT, NetworkMode, label_warnings};
+use berth_model::endpoint::EndpointDefaults;
+use berth_model::image::ImageConfig;
+use berth_model::placement::demand::Demand;
+use berth_model::volume::{DEFAULT_STORE, Mount};
+use berth_model::{
+    Bytes, ClusterId, Confinement, ContainerId, ContainerSpec, DatastoreId, HostId, Image,
+    MilliCpus, RestartPolicy, Shares,
+};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// A client's wishes; what is empty or `None` was not said.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Wanted {
+    /// `Some` of nothing, or of one empty word, takes the image's away.
+    pub entrypoint: Option<Vec<String>>,
+    pub command: Vec<String>,
+    pub environment: Vec<String>,
+    pub working_directory: String,
+    pub user: String,
+    pub hostname: String,
+    pub domain_name: String,
+    pub tty: bool,
+    pub open_stdin: bool,
+    pub stdin_once: bool,
+    pub stop_signal: Option<u8>,
+    /// Seconds; [`FOR_EVER`] for a process that is never killed for being slow.
+    pub stop_timeout: Option<u32>,
+    pub cpu: Option<MilliCpus>,
+    pub memory: Option<Bytes>,
+    /// Swap was asked for, too.
+    pub swap: bool,
+    pub disk: Option<DiskSize>,
+    /// Outbound connections if not said.
+    pub network: Option<NetworkMode>,
+    pub auto_remove: bool,
+    /// As `ContainerSpec::volumes` has them.
+    pub volumes: Vec<String>,
+    pub exposed_ports: Vec<String>,
+    pub extra_hosts: Vec<(String, String)>,
+    pub dns: Vec<String>,
+    pub dns_search: Vec<String>,
+    pub shm_size: Option<Bytes>,
+    pub labels: BTreeMap<String, String>,
+    pub confinement: Confinement,
+    pub memory_reservation: Option<Bytes>,
+    /// See `Shares::cpu`.
+    pub cpu_shares: Option<u16>,
+    /// Where the client asked for others than will count.
+    pub shares_warning: Option<String>,
+    pub restart: RestartPolicy,
+    pub health: HealthWish,
+    /// What runs a health check that is one line of text.
+    pub shell: Vec<String>,
+    pub log: LogWish,
+}
+
+/// Size of a delta disk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct DiskSize(pub Bytes);
+
+/// Where it may go.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Within {
+    pub cluster: Option<ClusterId>,
+    pub host: Option<HostId>,
+    pub datastore: Option<DatastoreId>,
+}
+
+/// A spec, and what its owner should know.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Merged {
+    pub spec: ContainerSpec,
+    pub warnings: Vec<String>,
+}
+
+/// A grace that nobody lives to see the end of: 136 years.
+pub const FOR_EVER: u32 = u32::MAX;
+
+pub const STOP_TIMEOUT_SECONDS: u32 = 10;
+const SHM_SIZE: Bytes = Bytes::mib(64);
+
+/// Merges as the engine does. `reference` is the image as the client named it, `body` the request
+/// to the letter, for inspect.
+pub fn merge(
+    id: ContainerId,
+    wanted: Wanted,
+    image: &Image,
+    reference: &str,
+    defaults: &EndpointDefaults,
+    within: Within,
+    body: String,
+) -> Result<Merged, Invalid> {
+    let config = &image.config;
+    let (entrypoint, command) = command_line(&wanted, config);
+    if entrypoint.is_empty() && command.is_empty() {
+        return Err(Invalid::bad("no command specified"));
+    }
+    let working_directory = first_of(&wanted.working_directory, &config.working_directory);
+    if !working_directory.is_empty() && !working_directory.starts_with('/') {
+        return Err(Invalid::bad(format!(
+            "the working directory '{working_directory}' is invalid, it needs to be an absolute path"
+        )));
+    }
+    check_texts(&wanted)?;
+    check_sizes(&wanted)?;
+    let volumes = volumes(&wanted, config);
+    let stop_signal = match (wanted.stop_signal, config.stop_signal.as_deref()) {
+        (Some(signal), _) => signal,
+        (None, Some(text)) if !text.is_empty() => signal::parse(text)?,
+        (None, Some(_) | None) => signal::SIGTERM,
+    };
+    let mut labels = config.labels.clone();
+    labels.extend(wanted.labels);
+    if let Some(value) = labels.get(BOOT_LABEL).filter(|value| *value != COLD_BOOT) {
+        return Err(Invalid::bad(format!(
+            "label {BOOT_LABEL}={value} is not known: {COLD_BOOT} gives the container a machine that boots by \
+             itself, leave the label out for one that starts from a template"
+        )));
+    }
+    let (health, shell) = health::of_image(&image.document);
+    let shell = [wanted.shell, shell.unwrap_or_default(), default_shell()];
+    let shell = shell.into_iter().find(|words| !words.is_empty()).unwrap_or_default();
+    let health = wanted.health.over(health);
+    let mut warnings = warnings(&volumes);
+    warnings.extend(wanted.swap.then(|| NO_SWAP.to_owned()));
+    warnings.extend(wanted.shares_warning);
+    warnings.extend(label_warnings(&labels));
+    warnings.extend(health.unknown_kind().map(|kind| {
+        format!(
+            "Unknown healthcheck type '{kind}' (expected 'CMD'): the container has no health check"
+        )
+    }));
+    let health = health.check(&shell)?.map(Box::new);
+    let hostname = if wanted.hostname.is_empty() { id.short() } else { wanted.hostname };
+    // Who names CPUs and no amount of them asks for as many as there are.
+    let named = confinement::highest_cpu(&wanted.confinement.cpus)?.map_or(0, |cpu| cpu + 1);
+    let demand = Demand {
+        cpu: wanted.cpu.unwrap_or_else(|| defaults.cpu.max(MilliCpus::whole(named))),
+        memory: wanted.memory.unwrap_or(defaults.memory),
+        memory_reservation: wanted.memory_reservation.unwrap_or_default(),
+        shares: Shares { cpu: wanted.cpu_shares, memory: None },
+        disk: wanted.disk.map_or(defaults.disk, |size| size.0),
+        cluster: within.cluster,
+        host: within.host,
+        datastore: within.datastore,
+        ..Demand::default()
+    };
+    check_demand(&demand, &wanted.confinement.cpus)?;
+    let spec = ContainerSpec {
+        image: image.id,
+        image_reference: reference.to_owned(),
+        entrypoint,
+        command,
+        environment: environment(&config.environment, &wanted.environment),
+        working_directory,
+        user: first_of(&wanted.user, &config.user),
+        hostname,
+        domain_name: wanted.domain_name,
+        tty: wanted.tty,
+        open_stdin: wanted.open_stdin,
+        stdin_once: wanted.stdin_once,
+        stop_signal,
+        stop_timeout_seconds: Some(wanted.stop_timeout.unwrap_or(STOP_TIMEOUT_SECONDS)),
+        demand,
+        network: wanted.network.unwrap_or(NetworkMode::Egress),
+        auto_remove: wanted.auto_remove,
+        volumes,
+        exposed_ports: union(&config.exposed_ports, &wanted.exposed_ports),
+        extra_hosts: wanted.extra_hosts,
+        dns: wanted.dns,
+        dns_search: wanted.dns_search,
+        shm_size: wanted.shm_size.unwrap_or(SHM_SIZE),
+        labels,
+        confinement: wanted.confinement.boxed(),
+        restart: wanted.restart,
+        health,
+        log: log::read(&wanted.log, id)?,
+        docker_request: body,
+    };
+    Ok(Merged { spec, warnings })
+}
+
+/// Docker's least memory of a container.
+pub const MEMORY_MIN: Bytes = Bytes::mib(6);
+/// Less holds no file system with a journal.
+const DISK_MIN: Bytes = Bytes::mib(16);
+
+/// Refuses what could be placed but never run.
+fn check_sizes(wanted: &Wanted) -> Result<(), Invalid> {
+    if wanted.memory.is_some_and(|memory| memory < MEMORY_MIN) {
+        return Err(Invalid::bad("Minimum memory limit allowed is 6MB"));
+    }
+    if wanted.disk.is_some_and(|size| size.0 < DISK_MIN) {
+        return Err(Invalid::bad("the smallest disk of a container VM is 16 MiB; ask for more"));
+    }
+    Ok(())
+}
+
+fn default_shell() -> Vec<String> {
+    vec!["/bin/sh".to_owned(), "-c".to_owned()]
+}
+
+/// What parts of a demand say of each other; `cpus` is a list of virtual ones.
+pub fn check_demand(demand: &Demand, cpus: &str) -> Result<(), Invalid> {
+    if demand.memory_reservation > demand.memory {
+        return Err(Invalid::bad(
+            "Minimum memory limit can not be less than memory reservation limit, see usage",
+        ));
+    }
+    let vcpus = demand.vcpus();
+    match confinement::highest_cpu(cpus)? {
+        Some(highest) if highest >= vcpus => Err(Invalid::bad(format!(
+            "Requested CPUs are not available - requested {cpus}, available: 0-{}: the container VM \
+             has {vcpus} of its own; ask for more with --cpus",
+            vcpus - 1
+        ))),
+        Some(_) | None => Ok(()),
+    }
+}
+
+/// Entrypoint and command. An entrypoint of the client's own takes the image's command away with
+/// the image's entrypoint; one empty word is an entrypoint that is taken away.
+fn command_line(wanted: &Wanted, image: &ImageConfig) -> (Vec<String>, Vec<String>) {
+    let given = wanted.entrypoint.as_deref();
+    let command = if given.is_none_or(<[String]>::is_empty) && wanted.command.is_empty() {
+        image.command.clone()
+    } else {
+        wanted.command.clone()
+    };
+    let entrypoint = match given {
+        None => image.entrypoint.clone(),
+        Some([word]) if word.is_empty() => Vec::new(),
+        Some(words) => words.to_vec(),
+    };
+    (entrypoint, command)
+}
+
+/// The image's variables, those of the client in their place, then the client's other ones. A
+/// name of the client's without `=` takes the variable away.
+pub(in crate::translate) fn environment(image: &[String], client: &[String]) -> Vec<String> {
+    let name = |entry: &str| entry.split('=').next().unwrap_or_default().to_owned();
+    let mut merged: Vec<String> = image.to_vec();
+    for entry in client {
+        let place = merged.iter().position(|held| name(held) == name(entry));
+        match (place, entry.contains('=')) {
+            (Some(place), true) => merged[place].clone_from(entry),
+            (Some(place), false) => {
+                merged.remove(place);
+            }
+            (None, true) => merged.push(entry.clone()),
+            (None, false) => {}
+        }
+    }
+    merged
+}
+
+/// A zero byte ends a text in the guest's kernel: it would cut what follows off unseen.
+fn check_texts(wanted: &Wanted) -> Result<(), Invalid> {
+    let words =
+        wanted.entrypoint.iter().flatten().chain(&wanted.command).chain(&wanted.environment);
+    for text in words.chain([&wanted.user, &wanted.working_directory]) {
+        if text.contains('\0') {
+            return Err(Invalid::bad(format!("{text:?} contains a zero byte")));
+        }
+    }
+    for entry in &wanted.environment {
+        if entry.is_empty() || entry.starts_with('=') {
+            return Err(Invalid::bad(format!("invalid environment variable: {entry}")));
+        }
+    }
+    check_host_name(&wanted.hostname)?;
+    for text in wanted.dns.iter() {
+        if text.parse::<std::net::IpAddr>().is_err() {
+            return Err(Invalid::bad(format!("{text} is not an ip address")));
+        }
+    }
+    Ok(())
+}
+
+fn check_host_name(name: &str) -> Result<(), Invalid> {
+    let fits = name.len() <= 63
+        && name.bytes().all(|b| b.is_ascii_alphanumeric() || b"-_.".contains(&b))
+        && !name.starts_with(['-', '.']);
+    if fits { Ok(()) } else { Err(Invalid::bad(format!("invalid hostname format: {name}"))) }
+}
+
+/// What the client has mounted, and the image's volumes where nothing else is: as directories of the
+/// container's own disk, whatever their texts look like.
+fn volumes(wanted: &Wanted, image: &ImageConfig) -> Vec<String> {
+    let mounted = wanted.volumes.iter().map(|text| Mount::read(text).path().to_owned());
+    let memory = wanted.confinement.tmpfs.iter().map(|mount| mounts::clean(&mount.path));
+    let taken: BTreeSet<String> = mounted.chain(memory).collect();
+    let of_image = image.volumes.iter().map(|path| mounts::clean(path));
+    let of_image = of_image.filter(|path| path != "/" && !taken.contains(path));
+    wanted.volumes.iter().cloned().chain(of_image).collect::<BTreeSet<_>>().into_iter().collect()
+}
+
+fn warnings(volumes: &[String]) -> Vec<String> {
+    let own = volumes.iter().filter_map(|text| match Mount::read(text) {
+        Mount::Own(path) => Some(path),
+        Mount::Volume(_) | Mount::Device(_) => None,
+    });
+    own.map(|path| {
+        format!(
+            "volume {path} lies in the container's delta disk, since there is no volume store \
+             {DEFAULT_STORE}: its data is removed with the container"
+        )
+    })
+    .collect()
+}
+
+fn first_of(wanted: &str, image: &str) -> String {
+    if wanted.is_empty() { image.to_owned() } else { wanted.to_owned() }
+}
+
+fn union(one: &[String], other: &[String]) -> Vec<String> {
+    one.iter().chain(other).collect::<BTreeSet<_>>().into_iter().cloned().collect()
+}
+
+#[cfg(test)]
+pub mod tests;

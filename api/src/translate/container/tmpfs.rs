@@ -1,0 +1,133 @@
+//! `--tmpfs` and `--mount type=tmpfs`: memory as files.
+
+use super::request::{HostConfig, size};
+use crate::translate::Invalid;
+use crate::translate::volume::mounts::Mount;
+use berth_model::Bytes;
+use berth_model::guest::TmpfsMount;
+use serde::Deserialize;
+
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct TmpfsOptions {
+    pub size_bytes: Option<i64>,
+    pub mode: Option<u32>,
+    /// Each a name, or a name and a value.
+    pub options: Option<Vec<Vec<String>>>,
+}
+
+pub fn read(host: &HostConfig) -> Result<Vec<TmpfsMount>, Invalid> {
+    let mut mounts = Vec::new();
+    for (path, options) in host.tmpfs.iter().flatten() {
+        let mut mount = TmpfsMount::new(target(path)?);
+        for option in options.split(',').filter(|option| !option.is_empty()) {
+            let (name, value) = option.split_once('=').unwrap_or((option, ""));
+            set(&mut mount, name, value)?;
+        }
+        mounts.push(mount);
+    }
+    for mount in host.mounts.iter().flatten().filter(|mount| mount.is_memory()) {
+        mounts.push(of_mount(mount)?);
+    }
+    let mut paths: Vec<&str> = mounts.iter().map(|mount| mount.path.as_str()).collect();
+    paths.sort_unstable();
+    if let Some(twice) = paths.windows(2).find(|pair| pair[0] == pair[1]) {
+        return Err(Invalid::bad(format!("Duplicate mount point: {}", twice[0])));
+    }
+    Ok(mounts)
+}
+
+fn of_mount(mount: &Mount) -> Result<TmpfsMount, Invalid> {
+    let wrong = |text: &str| Err(mount.wrong(text));
+    if mount.target.is_empty() {
+        return wrong("field Target must not be empty");
+    }
+    if mount.source.as_ref().is_some_and(|source| !source.is_empty()) {
+        return wrong("field Source must not be specified");
+    }
+    mount.check_options("TmpfsOptions")?;
+    let mut tmpfs = TmpfsMount::new(target(&mount.target)?);
+    let options = mount.tmpfs_options.clone().unwrap_or_default();
+    match options.size_bytes.map(u64::try_from) {
+        Some(Err(_)) => return wrong("the size must not be negative"),
+        Some(Ok(size)) if size > 0 => tmpfs.size = Some(Bytes(size)),
+        Some(Ok(_)) | None => {}
+    }
+    if let Some(mode) = options.mode.filter(|mode| *mode > 0) {
+        tmpfs.mode = mode;
+    }
+    for option in options.options.iter().flatten() {
+        match option.as_slice() {
+            [name] => set(&mut tmpfs, name, "")?,
+            [name, value] => set(&mut tmpfs, name, value)?,
+            _ => return wrong("invalid option array length"),
+        }
+    }
+    tmpfs.read_only |= mount.read_only.unwrap_or(false);
+    Ok(tmpfs)
+}
+
+fn target(path: &str) -> Result<&str, Invalid> {
+    let fits = path.starts_with('/') && path.len() > 1 && !path.contains('\0');
+    if fits {
+        return Ok(path);
+    }
+    Err(Invalid::bad(format!("invalid mount path: '{path}' mount path must be absolute")))
+}
+
+fn set(mount: &mut TmpfsMount, name: &str, value: &str) -> Result<(), Invalid> {
+    let wrong = || Invalid::bad(format!("invalid tmpfs option [{name:?}]: {value:?}"));
+    let number = || value.parse::<u32>().map_err(|_| wrong());
+    match (name, value) {
+        ("rw", "") => mount.read_only = false,
+        ("ro", "") => mount.read_only = true,
+        ("exec", "") => mount.exec = true,
+        ("noexec", "") => mount.exec = false,
+        ("suid", "") => mount.suid = true,
+        ("nosuid", "") => mount.suid = false,
+        ("dev", "") => mount.devices = true,
+        ("nodev", "") => mount.devices = false,
+        ("size", value) => mount.size = Some(size(value)?),
+        ("mode", value) => mount.mode = u32::from_str_radix(value, 8).map_err(|_| wrong())?,
+        ("uid", _) => mount.owner.0 = number()?,
+        ("gid", _) => mount.owner.1 = number()?,
+        ("nr_inodes", _) => mount.inodes = Some(number()?.into()),
+        _ => return Err(wrong()),
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::request::CreateRequest;
+    use super::*;
+    use serde_json::{Value, json};
+
+    fn check(host: Value) -> Result<Vec<TmpfsMount>, String> {
+        let request =
+            CreateRequest::read(json!({"HostConfig": host})).map_err(|e| e.to_string())?;
+        read(&request.host_config.unwrap()).map_err(|invalid| invalid.to_string())
+    }
+
+    #[test]
+    fn both_ways_to_ask_say_the_same() {
+        let flags = json!({"Tmpfs": {"/run": "size=64m,mode=700,exec,ro"}});
+        let options = json!({"SizeBytes": 64 << 20, "Mode": 0o700, "Options": [["exec"]]});
+        let mount = json!({"Mounts": [{
+            "Type": "tmpfs", "Target": "/run", "ReadOnly": true, "TmpfsOptions": options,
+        }]});
+        let asked = check(flags).unwrap();
+        assert_eq!(asked, check(mount).unwrap());
+        assert_eq!((asked[0].mode, asked[0].exec, asked[0].suid), (0o700, true, false));
+    }
+
+    #[test]
+    fn what_is_unknown_or_stands_twice_is_refused() {
+        assert!(check(json!({"Tmpfs": {"/run": "frob"}})).unwrap_err().contains("frob"));
+        assert!(check(json!({"Tmpfs": {"run": ""}})).unwrap_err().contains("must be absolute"));
+        let both = json!({"Tmpfs": {"/a": ""}, "Mounts": [{"Type": "tmpfs", "Target": "/a"}]});
+        assert_eq!(check(both).unwrap_err(), "Duplicate mount point: /a");
+        let source = json!({"Mounts": [{"Type": "tmpfs", "Target": "/a", "Source": "x"}]});
+        assert!(check(source).unwrap_err().contains("Source"));
+    }
+}

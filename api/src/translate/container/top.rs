@@ -1,0 +1,180 @@
+//! `docker top`: processes in the columns that `ps` would show.
+//!
+//! The engine runs its host's `ps`; an image need not have one, so its usual arguments are read here,
+//! and others are refused by name.
+
+use crate::translate::{Invalid, time};
+use berth_model::container::errand::ProcessInfo;
+use berth_model::{Bytes, Timestamp};
+use serde_json::{Value, json};
+
+/// What some columns need besides a process.
+#[derive(Clone, Copy, Debug)]
+pub struct Around {
+    pub now: Timestamp,
+    /// Of the container VM.
+    pub memory: Bytes,
+}
+
+/// A column by the names that `ps -o` knows, with its title.
+struct Column(&'static [&'static str], &'static str, fn(&ProcessInfo, Around) -> String);
+
+/// Columns that may be asked for: there may be many processes to show in them.
+const COLUMNS_MAX: usize = 64;
+
+const COLUMNS: &[Column] = &[
+    Column(&["uid"], "UID", |process, _| process.uid.to_string()),
+    Column(&["user", "euser", "uname"], "USER", |process, _| process.user.clone()),
+    Column(&["pid"], "PID", |process, _| process.pid.to_string()),
+    Column(&["ppid"], "PPID", |process, _| process.parent.to_string()),
+    Column(&["c"], "C", |process, _| (cpu_permille(process) / 10).to_string()),
+    Column(&["pcpu", "%cpu"], "%CPU", |process, _| tenths(cpu_permille(process))),
+    Column(&["pmem", "%mem"], "%MEM", |process, around| {
+        tenths(process.resident.0.saturating_mul(1000) / around.memory.0.max(1))
+    }),
+    Column(&["vsz", "vsize"], "VSZ", |process, _| (process.size.0 >> 10).to_string()),
+    Column(&["rss", "rssize"], "RSS", |process, _| (process.resident.0 >> 10).to_string()),
+    Column(&["tty", "tt", "tname"], "TTY", |process, _| match process.terminal.as_str() {
+        "" => "?".to_owned(),
+        terminal => terminal.to_owned(),
+    }),
+    Column(&["stat", "s", "state"], "STAT", |process, _| process.state.to_string()),
+    Column(&["stime", "start", "start_time"], "STIME", started),
+    Column(&["time", "cputime"], "TIME", |process, _| clock(process.cpu_ns)),
+    Column(&["etime"], "ELAPSED", |process, _| clock(process.age_ns)),
+    Column(&["ni", "nice"], "NI", |process, _| process.nice.to_string()),
+    Column(&["comm", "ucmd", "ucomm"], "COMMAND", |process, _| process.name.clone()),
+    Column(&["cmd", "args", "command"], "CMD", |process, _| process.command.clone()),
+];
+
+/// The answer of `GET /containers/{id}/top`.
+pub fn show(arguments: &str, processes: &[ProcessInfo], around: Around) -> Result<Value, Invalid> {
+    let columns = columns(arguments)?;
+    let titles: Vec<&str> = columns.iter().map(|(title, _)| *title).collect();
+    let rows: Vec<Vec<String>> = processes
+        .iter()
+        .map(|process| columns.iter().map(|(_, column)| (column.2)(process, around)).collect())
+        .collect();
+    Ok(json!({"Titles": titles, "Processes": rows}))
+}
+
+fn columns(arguments: &str) -> Result<Vec<(&'static str, &'static Column)>, Invalid> {
+    let arguments = arguments.trim();
+    // `w` asks for wide lines; all are.
+    match arguments.replace('w', "").as_str() {
+        "" | "-ef" | "-e -f" | "-f" => {
+            let names = ["user", "pid", "ppid", "c", "stime", "tty", "time", "cmd"];
+            let mut columns = named(&names)?;
+            // Names under the title of numbers: so does `ps`.
+            columns[0].0 = "UID";
+            return Ok(columns);
+        }
+        "aux" | "-aux" | "axu" | "u" => {
+            let mut columns = named(&[
+                "user", "pid", "%cpu", "%mem", "vsz", "rss", "tty", "stat", "start", "time",
+                "command",
+            ])?;
+            columns[8].0 = "START";
+            columns[10].0 = "COMMAND";
+            return Ok(columns);
+        }
+        _ => {}
+    }
+    let listed = ["-eo", "-o", "-axo", "axo", "-e -o", "o"].iter().find_map(|option| {
+        let rest = arguments.strip_prefix(option)?;
+        // After a dash the list may follow at once.
+        let apart = rest.starts_with(|c: char| c.is_whitespace() || c == '=');
+        (apart || option.starts_with('-') && !rest.is_empty()).then(|| rest.trim())
+    });
+    let Some(listed) = listed else {
+        return Err(Invalid::bad(format!(
+            "ps arguments {arguments:?} are not known here; there are -ef, aux and -o with a list \
+             of columns"
+        )));
+    };
+    let names = listed.split([',', ' ']).filter(|name| !name.is_empty());
+    let names: Vec<&str> = names.take(COLUMNS_MAX + 1).collect();
+    if names.len() > COLUMNS_MAX {
+        return Err(Invalid::bad(format!("ps shows {COLUMNS_MAX} columns at most here")));
+    }
+    named(&names)
+}
+
+fn named(names: &[&str]) -> Result<Vec<(&'static str, &'static Column)>, Invalid> {
+    let find = |name: &&str| {
+        let found = COLUMNS.iter().find(|column| column.0.contains(&name.to_lowercase().as_str()));
+        found.map(|column| (column.1, column)).ok_or_else(|| {
+            let known: Vec<&str> = COLUMNS.iter().map(|column| column.0[0]).collect();
+            Invalid::bad(format!(
+                "ps knows no column {name:?} here; there are {}",
+                known.join(", ")
+            ))
+        })
+    };
+    names.iter().map(find).collect()
+}
+
+fn cpu_permille(process: &ProcessInfo) -> u64 {
+    process.cpu_ns.saturating_mul(1000) / process.age_ns.max(1)
+}
+
+fn tenths(permille: u64) -> String {
+    format!("{}.{}", permille / 10, permille % 10)
+}
+
+fn clock(ns: u64) -> String {
+    let seconds = ns / 1_000_000_000;
+    format!("{:02}:{:02}:{:02}", seconds / 3600, seconds / 60 % 60, seconds % 60)
+}
+
+/// The time of day, UTC.
+fn started(process: &ProcessInfo, around: Around) -> String {
+    let started = Timestamp(around.now.0.saturating_sub(process.age_ns / 1_000_000));
+    let shown = time::show(started);
+    shown.get(11..16).unwrap_or_default().to_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn check(arguments: &str) -> Result<String, String> {
+        let process = ProcessInfo {
+            pid: 7,
+            parent: 1,
+            uid: 1000,
+            user: "app".into(),
+            cpu_ns: 2_500_000_000,
+            age_ns: 10_000_000_000,
+            terminal: "pts/0".into(),
+            state: 'S',
+            nice: 0,
+            resident: Bytes::mib(1),
+            size: Bytes::mib(4),
+            name: "sh".into(),
+            command: "sh -c x".into(),
+        };
+        let around = Around { now: Timestamp(1_700_000_000_000), memory: Bytes::mib(100) };
+        let shown = show(arguments, &[process], around).map_err(|invalid| invalid.to_string())?;
+        Ok(format!("{} {}", shown["Titles"], shown["Processes"][0]))
+    }
+
+    #[test]
+    fn the_usual_arguments_of_ps_are_understood() {
+        assert_eq!(
+            check("").unwrap(),
+            r#"["UID","PID","PPID","C","STIME","TTY","TIME","CMD"] ["app","7","1","25","22:13","pts/0","00:00:02","sh -c x"]"#
+        );
+        assert_eq!(
+            check("aux").unwrap(),
+            r#"["USER","PID","%CPU","%MEM","VSZ","RSS","TTY","STAT","START","TIME","COMMAND"] ["app","7","25.0","1.0","4096","1024","pts/0","S","22:13","00:00:02","sh -c x"]"#
+        );
+        assert_eq!(check("-o pid,comm").unwrap(), r#"["PID","COMMAND"] ["7","sh"]"#);
+        assert_eq!(check("-eopid,user").unwrap(), r#"["PID","USER"] ["7","app"]"#);
+        assert!(check("-o frob").unwrap_err().contains("frob"));
+        let many = |count| check(&format!("-o {}", "pid,".repeat(count)));
+        assert!(many(COLUMNS_MAX).is_ok());
+        assert!(many(COLUMNS_MAX + 1).unwrap_err().contains("at most"));
+        assert!(check("--forest").unwrap_err().contains("--forest"));
+    }
+}

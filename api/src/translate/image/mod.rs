@@ -1,0 +1,397 @@
+//! Images as `docker images`, `docker history` and `docker image inspect` show them.
+
+pub mod making;
+pub mod platform;
+pub mod reference;
+pub mod search;
+pub mod transfer;
+
+use super::filter::Filters;
+use super::{Invalid, time};
+use crate::translate::version::ApiVersion;
+use berth_model::image::ImageLayer;
+use berth_model::{Bytes, Image, ImageId, LayerId, Timestamp};
+use bollard_stubs::models::{
+    DriverData, ImageConfig, ImageInspect, ImageInspectRootFs, ImageSummary,
+};
+use serde_json::{Value, json};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Names that `GET /images/json` can filter by.
+pub const FILTERS: &[&str] = &["before", "dangling", "label", "reference", "since", "until"];
+
+/// When the image was made, by its own config document.
+pub fn created(image: &Image) -> Timestamp {
+    document(image)["created"]
+        .as_str()
+        .and_then(|text| time::parse_ns("created", text).ok().flatten())
+        .map_or(image.meta.created_at, |ns| Timestamp(ns / 1_000_000))
+}
+
+fn document(image: &Image) -> Value {
+    serde_json::from_str(&image.document).unwrap_or(Value::Null)
+}
+
+/// The images to show, newest first. `named` finds the one that `before` or `since` names.
+pub fn select<'a>(
+    images: impl Iterator<Item = &'a Image>,
+    filters: &Filters,
+    now: Timestamp,
+    named: impl Fn(&str) -> Option<&'a Image>,
+) -> Result<Vec<&'a Image>, Invalid> {
+    let bound = |name: &str| match filters.values(name).last() {
+        None => Ok(None),
+        Some(wanted) => match named(wanted) {
+            Some(image) => Ok(Some(created(image))),
+            None => Err(Invalid::NotFound(format!("No such image: {wanted}"))),
+        },
+    };
+    let (before, since) = (bound("before")?, bound("since")?);
+    let until = match filters.values("until").last() {
+        None => None,
+        Some(text) => time::moment("until", text, now)?,
+    };
+    let dangling = filters.truth("dangling")?;
+    let mut shown: Vec<(Timestamp, &Image)> = images
+        .filter(|image| {
+            dangling.is_none_or(|wanted| {
+                let called = if wanted { image.tags().next() } else { image.references.first() };
+                called.is_none() == wanted
+            })
+        })
+        .filter(|image| filters.pass_labels(&image.config.labels))
+        .filter(|image| {
+            filters.pass("reference", |pattern| {
+                image.references.iter().any(|reference| reference_fits(reference, pattern))
+            })
+        })
+        // Last, for it takes the config document apart.
+        .map(|image| (created(image), image))
+        .filter(|(created, _)| before.is_none_or(|bound| *created < bound))
+        .filter(|(created, _)| since.is_none_or(|bound| *created > bound))
+        .filter(|(created, _)| until.is_none_or(|bound| *created < bound))
+        .collect();
+    shown.sort_by_key(|(created, image)| (std::cmp::Reverse(*created), image.id));
+    Ok(shown.into_iter().map(|(_, image)| image).collect())
+}
+
+/// `busybox`, `busybox:1`, `team/*`: `*` and `?` stand for anything but a slash.
+fn reference_fits(reference: &str, pattern: &str) -> bool {
+    let name = super::container::removal::name_of(reference);
+    wild(reference.as_bytes(), pattern.as_bytes()) || wild(name.as_bytes(), pattern.as_bytes())
+}
+
+/// Matches without backtracking further than the last star, so that no pattern is slow.
+fn wild(text: &[u8], pattern: &[u8]) -> bool {
+    let (mut at, mut next) = (0, 0);
+    let mut star: Option<(usize, usize)> = None;
+    while at < text.len() {
+        match pattern.get(next) {
+            Some(b'*') => {
+                star = Some((next, at));
+                next += 1;
+            }
+            Some(b'?') if text[at] != b'/' => (at, next) = (at + 1, next + 1),
+            Some(byte) if *byte == text[at] => (at, next) = (at + 1, next + 1),
+            Some(_) | None => match star {
+                Some((place, from)) if text[from] != b'/' => {
+                    star = Some((place, from + 1));
+                    (at, next) = (from + 1, place + 1);
+                }
+                Some(_) | None => return false,
+            },
+        }
+    }
+    pattern[next..].iter().all(|byte| *byte == b'*')
+}
+
+/// One image of a list; `containers` is how many use it, `shared` how many bytes of its layers other images
+/// have too, if that was asked for.
+pub fn summary(image: &Image, containers: Option<usize>, shared: Option<Bytes>) -> Value {
+    json!(ImageSummary {
+        id: format!("sha256:{}", image.id),
+        repo_tags: image.tags().cloned().collect(),
+        repo_digests: image.digests().cloned().collect(),
+        created: time::seconds(created(image)),
+        size: size(image.size),
+        // Docker's word for "not counted", here and below.
+        shared_size: shared.map_or(-1, size),
+        labels: image.config.labels.clone().into_iter().collect(),
+        containers: containers.map_or(-1, |count| i64::try_from(count).unwrap_or(i64::MAX)),
+        ..ImageSummary::default()
+    })
+}
+
+/// What clients of an older API are told otherwise in the list of images.
+pub fn to_older(line: &mut Value, version: ApiVersion) {
+    add_virtual_size(line, version);
+    let is_nameless = |names: &str| line[names].as_array().is_none_or(Vec::is_empty);
+    if version.is_before(43) && is_nameless("RepoTags") && is_nameless("RepoDigests") {
+        line["RepoTags"] = json!(["<none>:<none>"]);
+        line["RepoDigests"] = json!(["<none>@<none>"]);
+    }
+}
+
+/// What an image and those below it took, before all of it was called its size.
+pub fn add_virtual_size(shown: &mut Value, version: ApiVersion) {
+    if version.is_before(44) {
+        shown["VirtualSize"] = shown["Size"].clone();
+    }
+}
+
+/// Of an image that was asked for by reference, only the names that fit are shown.
+pub fn keep_named(line: &mut Value, filters: &Filters) {
+    for names in ["RepoTags", "RepoDigests"] {
+        let names = line[names].as_array_mut().into_iter();
+        names.for_each(|names| {
+            names.retain(|name| {
+                let name = name.as_str().unwrap_or_default();
+                filters.pass("reference", |pattern| reference_fits(name, pattern))
+            });
+        });
+    }
+}
+
+/// How often each layer is among `images`.
+pub fn layer_counts<'a>(images: impl Iterator<Item = &'a Image>) -> BTreeMap<LayerId, usize> {
+    let mut counts = BTreeMap::new();
+    for image in images {
+        let own: BTreeSet<LayerId> = image.layers.iter().map(|layer| layer.id).collect();
+        for id in own {
+            *counts.entry(id).or_default() += 1;
+        }
+    }
+    counts
+}
+
+/// Bytes of the layers that another image has too.
+pub fn shared(image: &Image, counts: &BTreeMap<LayerId, usize>) -> Bytes {
+    let is_shared = |layer: &&ImageLayer| counts.get(&layer.id).is_some_and(|count| *count > 1);
+    Bytes(image.layers.iter().filter(is_shared).map(|layer| layer.size.0).sum())
+}
+
+/// The answer of `GET /images/{name}/json`.
+pub fn inspect(image: &Image) -> Value {
+    let document = document(image);
+    let text = |name: &str| document[name].as_str().unwrap_or_default().to_owned();
+    let layers = document["rootfs"]["diff_ids"].as_array().map(|layers| {
+        layers.iter().filter_map(|layer| layer.as_str().map(str::to_owned)).collect()
+    });
+    let some = |list: &[String]| (!list.is_empty()).then(|| list.to_vec());
+    let config = &image.config;
+    let response = ImageInspect {
+        id: Some(format!("sha256:{}", image.id)),
+        repo_tags: Some(image.tags().cloned().collect()),
+        repo_digests: Some(image.digests().cloned().collect()),
+        comment: Some(text("comment")),
+        author: Some(text("author")),
+        config: Some(ImageConfig {
+            user: Some(config.user.clone()),
+            exposed_ports: some(&config.exposed_ports),
+            env: Some(config.environment.clone()),
+            cmd: some(&config.command),
+            volumes: some(&config.volumes),
+            working_dir: Some(config.working_directory.clone()),
+            entrypoint: some(&config.entrypoint),
+            labels: Some(config.labels.clone().into_iter().collect()),
+            stop_signal: config.stop_signal.clone(),
+            ..ImageConfig::default()
+        }),
+        architecture: Some(config.architecture.clone()),
+        os: Some(config.os.clone()),
+        size: Some(size(image.size)),
+        graph_driver: Some(DriverData {
+            name: super::container::DRIVER.to_owned(),
+            ..DriverData::default()
+        }),
+        root_fs: Some(ImageInspectRootFs { typ: "layers".to_owned(), layers }),
+        ..ImageInspect::default()
+    };
+    let mut value = json!(response);
+    value["Parent"] = json!("");
+    value["DockerVersion"] = json!(text("docker_version"));
+    if let Some(variant) = document["variant"].as_str() {
+        value["Variant"] = json!(variant);
+    }
+    value["Created"] = json!(time::show(created(image)));
+    value["Metadata"] = json!({"LastTagTime": time::show(image.tagged_at)});
+    // What the image says of itself, and berth does not read.
+    for name in ["Healthcheck", "OnBuild", "Shell", "ArgsEscaped"] {
+        if !document["config"][name].is_null() {
+            value["Config"][name] = document["config"][name].clone();
+        }
+    }
+    value
+}
+
+/// The image that this one was committed on top of.
+pub fn parent(image: &Image) -> Option<ImageId> {
+    document(image)["parent"].as_str()?.strip_prefix("sha256:")?.parse().ok()
+}
+
+/// What clients of before API 1.45 are told of the container that an image was committed from.
+pub fn add_container(shown: &mut Value, image: &Image) {
+    let document = document(image);
+    shown["Container"] = json!(document["container"].as_str().unwrap_or_default());
+    let config = document.get("container_config").filter(|config| config.is_object());
+    shown["ContainerConfig"] = config.cloned().unwrap_or_else(|| json!({}));
+}
+
+/// The answer of `GET /images/{name}/history`, newest first. Only the newest entry has an id here.
+pub fn history(image: &Image) -> Value {
+    let document = document(image);
+    let mut layers = image.layers.iter();
+    let entry = |entry: &Value| {
+        let text = |name: &str| entry[name].as_str().unwrap_or_default();
+        let empty = entry["empty_layer"].as_bool().unwrap_or(false);
+        let layer = if empty { None } else { layers.next() };
+        let ns = time::parse_ns("created", text("created")).ok().flatten().unwrap_or(0);
+        json!({
+            "Id": "<missing>",
+            "Created": time::seconds(Timestamp(ns / 1_000_000)),
+            "CreatedBy": text("created_by"),
+            "Tags": null,
+            "Size": layer.map_or(0, |layer| size(layer.size)),
+            "Comment": text("comment"),
+        })
+    };
+    let entries = document["history"].as_array();
+    let mut shown: Vec<Value> = entries.into_iter().flatten().map(entry).collect();
+    shown.reverse();
+    if let Some(newest) = shown.first_mut() {
+        newest["Id"] = json!(format!("sha256:{}", image.id));
+        let tags: Vec<&String> = image.tags().collect();
+        newest["Tags"] = if tags.is_empty() { Value::Null } else { json!(tags) };
+    }
+    Value::Array(shown)
+}
+
+fn size(bytes: Bytes) -> i64 {
+    i64::try_from(bytes.0).unwrap_or(i64::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::translate::container::spec::tests::image;
+    use berth_model::image::ImageConfig as Config;
+
+    #[test]
+    fn patterns_of_references_stop_at_slashes() {
+        assert!(reference_fits("busybox:latest", "busybox"));
+        assert!(reference_fits("busybox:latest", "busy*"));
+        assert!(reference_fits("busybox:1.2", "*:1.?"));
+        assert!(reference_fits("team/app:2", "team/*"));
+        assert!(!reference_fits("team/app:2", "*app:2"));
+        assert!(!reference_fits("busybox:latest", "box"));
+        assert!(!reference_fits("busybox:latest", ""));
+    }
+
+    #[test]
+    fn only_the_names_that_were_asked_for_are_shown() {
+        let mut image = image(Config::default());
+        image.references.insert("team/box:2".to_owned());
+        let mut line = summary(&image, None, None);
+        keep_named(&mut line, &Filters::parse("", FILTERS).unwrap());
+        assert_eq!(line["RepoTags"], json!(["busybox:latest", "team/box:2"]));
+        let filters = Filters::parse(r#"{"reference":["team/*"]}"#, FILTERS).unwrap();
+        keep_named(&mut line, &filters);
+        assert_eq!(line["RepoTags"], json!(["team/box:2"]));
+    }
+
+    #[test]
+    fn older_clients_are_told_as_the_engine_told_them() {
+        let mut dangling = image(Config::default());
+        dangling.references.clear();
+        let shown = |minor: u32| {
+            let path = format!("/v1.{minor}/images/json");
+            let mut line = summary(&dangling, None, None);
+            to_older(&mut line, ApiVersion::split(&path).unwrap().0);
+            line
+        };
+        let [new, old] = [shown(44), shown(42)];
+        assert_eq!((&new["Containers"], &new["VirtualSize"]), (&json!(-1), &Value::Null));
+        assert_eq!((&new["RepoTags"], &new["RepoDigests"]), (&json!([]), &json!([])));
+        assert_eq!(old["VirtualSize"], old["Size"]);
+        assert_eq!(old["RepoTags"], json!(["<none>:<none>"]));
+        assert_eq!(old["RepoDigests"], json!(["<none>@<none>"]));
+    }
+
+    #[test]
+    fn images_are_filtered_and_newest_first() {
+        let mut old = image(Config::default());
+        old.document = r#"{"created":"2020-01-01T00:00:00Z"}"#.to_owned();
+        old.id = ImageId::from_bytes([2; 32]);
+        old.references.clear();
+        let new = image(Config::default());
+        let images = [old, new];
+        let select = |filters: &str| {
+            let filters = Filters::parse(filters, FILTERS)?;
+            let named = |name: &str| images.iter().find(|i| i.references.contains(name));
+            let found = super::select(images.iter(), &filters, Timestamp(0), named)?;
+            Ok::<_, Invalid>(found.iter().map(|i| i.id.as_bytes()[0]).collect::<Vec<_>>())
+        };
+        assert_eq!(select("").unwrap(), [1, 2]);
+        assert_eq!(select(r#"{"dangling":["true"]}"#).unwrap(), [2]);
+        assert_eq!(select(r#"{"reference":["busy*"]}"#).unwrap(), [1]);
+        assert_eq!(select(r#"{"before":["busybox:latest"]}"#).unwrap(), [2]);
+        assert!(select(r#"{"since":["x"]}"#).is_err());
+        assert!(select(r#"{"until":["1577836801"]}"#).unwrap() == [2]);
+    }
+
+    #[test]
+    fn an_image_is_shown_with_its_config() {
+        let config = Config { command: vec!["sh".into()], os: "linux".into(), ..Config::default() };
+        let shown = inspect(&image(config));
+        assert_eq!(shown["RepoTags"], json!(["busybox:latest"]));
+        assert_eq!(shown["Config"]["Cmd"], json!(["sh"]));
+        assert_eq!(shown["Created"], "2024-01-02T03:04:05.000000000Z");
+    }
+
+    #[test]
+    fn an_image_of_a_container_tells_of_it_to_old_clients() {
+        let mut image = image(Config::default());
+        let below = format!("sha256:{}", image.id);
+        image.document = json!({
+            "parent": below, "container": "c1", "container_config": {"Image": "busybox"},
+        })
+        .to_string();
+        assert_eq!(parent(&image), Some(image.id));
+        let mut shown = inspect(&image);
+        add_container(&mut shown, &image);
+        assert_eq!((&shown["Container"], &shown["Parent"]), (&json!("c1"), &json!("")));
+        assert_eq!(shown["ContainerConfig"], json!({"Image": "busybox"}));
+    }
+
+    #[test]
+    fn history_is_newest_first_and_knows_which_entries_have_layers() {
+        let mut image = image(Config::default());
+        let layer =
+            |n: u8| ImageLayer { id: LayerId::from_bytes([n; 32]), size: Bytes(u64::from(n)) };
+        image.layers = vec![layer(7), layer(9)];
+        image.document = json!({"history": [
+            {"created": "2024-01-01T00:00:00Z", "created_by": "ADD rootfs"},
+            {"created_by": "CMD sh", "empty_layer": true},
+            {"created_by": "RUN x", "comment": "c"},
+        ]})
+        .to_string();
+        let shown = history(&image);
+        let sizes: Vec<i64> =
+            shown.as_array().unwrap().iter().map(|one| one["Size"].as_i64().unwrap()).collect();
+        assert_eq!(sizes, [9, 0, 7]);
+        assert_eq!(shown[0]["Tags"], json!(["busybox:latest"]));
+        assert_eq!(shown[1]["Id"], "<missing>");
+        assert_eq!(shown[2]["Created"], 1_704_067_200);
+    }
+
+    #[test]
+    fn a_layer_is_shared_if_another_image_has_it() {
+        let layer =
+            |n: u8| ImageLayer { id: LayerId::from_bytes([n; 32]), size: Bytes(u64::from(n)) };
+        let mut images = [image(Config::default()), image(Config::default())];
+        images[0].layers = vec![layer(1), layer(2), layer(2)];
+        images[1].layers = vec![layer(1)];
+        let counts = layer_counts(images.iter());
+        assert_eq!(shared(&images[0], &counts), Bytes(1));
+    }
+}

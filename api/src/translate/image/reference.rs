@@ -1,0 +1,115 @@
+//! References to images: `busybox`, `team/app:2`, `localhost:5000/app`, `sha256:…`, an id's start.
+
+use crate::translate::Invalid;
+use berth_model::image::reference::{self, ImageName};
+
+pub use berth_model::image::reference::repository;
+
+/// What a client may mean by an image's name.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Reference {
+    /// Familiar form with a tag, as images carry it: `busybox:latest`.
+    Tag(String),
+    /// `name@sha256:…`, as images carry it; a tag before it says nothing more.
+    Digest(String),
+    /// Hex digits after `sha256:`.
+    Id(String),
+}
+
+/// Reads a reference; the default registry, library and tag are left out or filled in as the
+/// engine does.
+pub fn parse(text: &str) -> Result<Reference, Invalid> {
+    let wrong = || refusal(text);
+    if let Some(digits) = text.strip_prefix("sha256:") {
+        let hex = !digits.is_empty() && digits.len() <= 64 && digits.bytes().all(is_hex);
+        return if hex { Ok(Reference::Id(digits.to_owned())) } else { Err(wrong()) };
+    }
+    // All digits of an id are no name, though they look like one.
+    if text.len() == 64 && is_id_prefix(text) {
+        return Ok(Reference::Id(text.to_owned()));
+    }
+    let ImageName { name, tag, digest } = reference::parse(text).ok_or_else(wrong)?;
+    Ok(match digest {
+        Some(digest) => Reference::Digest(format!("{name}@{digest}")),
+        None => Reference::Tag(format!("{name}:{}", tag.as_deref().unwrap_or("latest"))),
+    })
+}
+
+/// Clients look for what the engine says of capitals.
+fn refusal(text: &str) -> Invalid {
+    let path = repository(text).path;
+    let path = path.split(':').next().unwrap_or_default();
+    Invalid::bad(if path.to_lowercase() == path {
+        format!("invalid reference format: {text:?}")
+    } else {
+        format!("invalid reference format: repository name ({path}) must be lowercase")
+    })
+}
+
+/// Whether the text may be the start of an image's id.
+pub fn is_id_prefix(text: &str) -> bool {
+    !text.is_empty() && text.len() <= 64 && text.bytes().all(is_hex)
+}
+
+fn is_hex(byte: u8) -> bool {
+    byte.is_ascii_digit() || (b'a'..=b'f').contains(&byte)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn tag(text: &str) -> String {
+        match parse(text) {
+            Ok(Reference::Tag(tag)) => tag,
+            other => format!("{other:?}"),
+        }
+    }
+
+    #[test]
+    fn a_reference_is_read_as_the_engine_shows_it() {
+        assert_eq!(tag("busybox"), "busybox:latest");
+        assert_eq!(tag("docker.io/library/busybox:1"), "busybox:1");
+        assert_eq!(tag("library/busybox"), "busybox:latest");
+        assert_eq!(tag("team/app:2"), "team/app:2");
+        assert_eq!(tag("localhost:5000/team/app"), "localhost:5000/team/app:latest");
+        assert_eq!(tag("ghcr.io/a/b:c"), "ghcr.io/a/b:c");
+        assert_eq!(parse("sha256:ab"), Ok(Reference::Id("ab".to_owned())));
+    }
+
+    #[test]
+    fn a_digest_stands_behind_a_name() {
+        let digest = format!("sha256:{}", "a".repeat(64));
+        let read = |text: String| parse(&text);
+        let want = Ok(Reference::Digest(format!("busybox@{digest}")));
+        assert_eq!(read(format!("busybox@{digest}")), want);
+        assert_eq!(read(format!("docker.io/library/busybox:1@{digest}")), want);
+        assert!(read("busybox@sha256:ab".to_owned()).is_err());
+        assert!(read(format!("a@b@{digest}")).is_err());
+    }
+
+    #[test]
+    fn a_whole_id_is_no_name() {
+        let digits = "a".repeat(64);
+        assert_eq!(parse(&digits), Ok(Reference::Id(digits)));
+        assert_eq!(tag(&"a".repeat(63)), format!("{}:latest", "a".repeat(63)));
+    }
+
+    #[test]
+    fn what_is_no_reference_is_refused() {
+        for text in ["", ":", "a:", "A", "a b", "a..b", "a/../b", "sha256:", "sha256:xyz", "a:-b"] {
+            assert!(parse(text).is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn capitals_are_named_as_the_engine_does() {
+        let refused = |text| parse(text).unwrap_err().to_string();
+        for (text, path) in [("fakeImage:1", "library/fakeImage"), ("Host:5000/a/B", "a/B")] {
+            let told =
+                format!("invalid reference format: repository name ({path}) must be lowercase");
+            assert_eq!(refused(text), told);
+        }
+        assert_eq!(refused("a:-B"), r#"invalid reference format: "a:-B""#);
+    }
+}

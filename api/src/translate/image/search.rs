@@ -1,0 +1,137 @@
+//! `docker search`: where a term is looked for, and what is shown of the repositories found.
+
+use super::reference;
+use crate::translate::Invalid;
+use crate::translate::filter::Filters;
+use berth_model::image::registry::FoundRepository;
+use serde_json::{Value, json};
+
+/// How many are looked for if nobody says.
+const LIMIT: u32 = 25;
+const LIMIT_MAX: u32 = 100;
+
+/// The registry that `term` begins with, else Docker Hub, and what is looked for there.
+pub fn place(term: &str) -> Result<(String, String), Invalid> {
+    if term.contains("://") {
+        return Err(Invalid::bad(format!(
+            "invalid repository name: repository name ({term}) should not have a scheme"
+        )));
+    }
+    let is_registry = |first: &str| first == "localhost" || first.contains(['.', ':']);
+    let named = term.split_once('/').filter(|(first, _)| is_registry(first));
+    let (registry, wanted) = match named {
+        None => ("docker.io", term),
+        Some(("index.docker.io", wanted)) => ("docker.io", wanted),
+        Some(named) => named,
+    };
+    if reference::parse(&format!("{registry}/any")).is_err() {
+        return Err(Invalid::bad(format!("invalid registry name: {registry:?}")));
+    }
+    let library = if registry == "docker.io" { "library/" } else { "" };
+    let wanted = wanted.strip_prefix(library).unwrap_or(wanted);
+    Ok((registry.to_owned(), wanted.to_owned()))
+}
+
+pub fn limit(asked: Option<u32>) -> Result<u32, Invalid> {
+    match asked.unwrap_or(0) {
+        0 => Ok(LIMIT),
+        limit if limit <= LIMIT_MAX => Ok(limit),
+        limit => {
+            Err(Invalid::bad(format!("limit {limit} is outside the range of [1, {LIMIT_MAX}]")))
+        }
+    }
+}
+
+/// Which of those found are shown.
+pub struct Wishes {
+    official: Option<bool>,
+    /// Registries do not say any more what was built automatically: nothing was.
+    automated: bool,
+    stars: u64,
+}
+
+impl Wishes {
+    pub fn read(filters: &str) -> Result<Wishes, Invalid> {
+        let filters = Filters::parse(filters, &["is-automated", "is-official", "stars"])?;
+        let mut stars = 0;
+        for value in filters.values("stars") {
+            let least: u64 = value
+                .parse()
+                .map_err(|_| Invalid::bad(format!("invalid filter 'stars={value}'")))?;
+            stars = stars.max(least);
+        }
+        let automated = filters.truth("is-automated")?.unwrap_or(false);
+        Ok(Wishes { official: filters.truth("is-official")?, automated, stars })
+    }
+
+    pub fn show(&self, found: &[FoundRepository]) -> Value {
+        let fits = |one: &&FoundRepository| {
+            let official = self.official.is_none_or(|wanted| wanted == one.official);
+            official && !self.automated && one.stars >= self.stars
+        };
+        let shown = found.iter().filter(fits).map(|one| {
+            json!({
+                "name": one.name,
+                "description": one.description,
+                "star_count": one.stars,
+                "is_official": one.official,
+                "is_automated": false,
+            })
+        });
+        shown.collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_term_says_which_registry_is_searched() {
+        let check = |term: &str| match place(term) {
+            Ok((registry, wanted)) => format!("{registry} {wanted}"),
+            Err(refused) => refused.to_string(),
+        };
+        assert_eq!(check("busybox"), "docker.io busybox");
+        assert_eq!(check("library/busybox"), "docker.io busybox");
+        assert_eq!(check("Team/a b"), "docker.io Team/a b");
+        assert_eq!(check("index.docker.io/team/app"), "docker.io team/app");
+        assert_eq!(check("localhost:5000/library/app"), "localhost:5000 library/app");
+        assert!(check("https://a.example/x").ends_with("should not have a scheme"));
+        for other in ["a.example@127.0.0.1/x", "a.example?b/x", "a.example:b/x", "./x"] {
+            assert!(check(other).starts_with("invalid registry name"), "{other}");
+        }
+    }
+
+    #[test]
+    fn a_limit_is_within_the_engine_s_range() {
+        assert_eq!((limit(None), limit(Some(0)), limit(Some(100))), (Ok(25), Ok(25), Ok(100)));
+        let refused = limit(Some(101)).unwrap_err().to_string();
+        assert_eq!(refused, "limit 101 is outside the range of [1, 100]");
+    }
+
+    #[test]
+    fn filters_choose_among_what_was_found() {
+        let one = |name: &str, stars, official| FoundRepository {
+            name: name.to_owned(),
+            description: String::new(),
+            stars,
+            official,
+        };
+        let found = [one("box", 30, true), one("team/box", 3, false)];
+        let check = |filters: &str| match Wishes::read(filters) {
+            Ok(wishes) => {
+                let shown = wishes.show(&found);
+                let names = shown.as_array().unwrap().iter().map(|one| one["name"].as_str());
+                names.map(Option::unwrap).collect::<Vec<_>>().join(" ")
+            }
+            Err(refused) => refused.to_string(),
+        };
+        assert_eq!(check(""), "box team/box");
+        assert_eq!(check(r#"{"is-official":["false"]}"#), "team/box");
+        assert_eq!(check(r#"{"stars":{"3":true,"4":true}}"#), "box");
+        assert_eq!(check(r#"{"is-automated":["false"]}"#), "box team/box");
+        assert_eq!(check(r#"{"is-automated":["true"]}"#), "");
+        assert_eq!(check(r#"{"stars":["many"]}"#), "invalid filter 'stars=many'");
+    }
+}

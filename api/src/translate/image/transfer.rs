@@ -1,0 +1,124 @@
+//! Pulls, pushes and loads as their clients are told of them: one JSON object a line.
+
+use berth_model::image::registry::LayerStep;
+use berth_model::{BlobDigest, Bytes};
+use serde_json::{Value, json};
+
+/// Which way images go.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Way {
+    Pull,
+    Push,
+}
+
+pub fn layer(way: Way, id: &str, step: &LayerStep) -> Value {
+    let (status, moved) = match step {
+        LayerStep::Wanted => ("Pulling fs layer".to_owned(), None),
+        LayerStep::Waiting => ("Waiting".to_owned(), None),
+        LayerStep::Present if way == Way::Push => ("Layer already exists".to_owned(), None),
+        LayerStep::Present => ("Already exists".to_owned(), None),
+        LayerStep::Downloading { current, total } => {
+            ("Downloading".to_owned(), Some((*current, *total)))
+        }
+        LayerStep::Retrying { seconds: 1 } => ("Retrying in 1 second".to_owned(), None),
+        LayerStep::Retrying { seconds } => (format!("Retrying in {seconds} seconds"), None),
+        LayerStep::Verifying => ("Verifying Checksum".to_owned(), None),
+        LayerStep::Downloaded => ("Download complete".to_owned(), None),
+        LayerStep::Extracting { current, total } => {
+            ("Extracting".to_owned(), Some((*current, *total)))
+        }
+        LayerStep::Pulled => ("Pull complete".to_owned(), None),
+        LayerStep::Preparing => ("Preparing".to_owned(), None),
+        LayerStep::Pushing { current, total } => ("Pushing".to_owned(), Some((*current, *total))),
+        LayerStep::Pushed => ("Pushed".to_owned(), None),
+        LayerStep::Mounted(from) => (format!("Mounted from {from}"), None),
+    };
+    match moved {
+        None => json!({"status": status, "progressDetail": {}, "id": id}),
+        Some((current, total)) => json!({
+            "status": status,
+            "progressDetail": {"current": current.0, "total": total.0},
+            "progress": bar(current, total),
+            "id": id,
+        }),
+    }
+}
+
+pub fn status(text: String) -> Value {
+    json!({"status": text})
+}
+
+pub fn pulling(tag: &str, path: &str) -> Value {
+    json!({"status": format!("Pulling from {path}"), "id": tag})
+}
+
+/// The last lines of a push.
+pub fn pushed(tag: &str, digest: BlobDigest, size: Bytes) -> Vec<Value> {
+    let size = size.0;
+    vec![
+        status(format!("{tag}: digest: {digest} size: {size}")),
+        json!({"progressDetail": {}, "aux": {"Tag": tag, "Digest": digest.to_string(), "Size": size}}),
+    ]
+}
+
+/// How far a layer is, as one line of a load's progress.
+pub fn loading(layer: &str, current: Bytes, total: Bytes) -> Value {
+    let short: String = layer.trim_start_matches("sha256:").chars().take(12).collect();
+    json!({
+        "status": "Loading layer",
+        "id": short,
+        "progressDetail": {"current": current.0, "total": total.0},
+        "progress": bar(current, total),
+    })
+}
+
+/// `[==>   ]  1.2 MiB/4 MiB`
+fn bar(current: Bytes, total: Bytes) -> String {
+    const WIDTH: u64 = 50;
+    let done = if total.0 == 0 {
+        WIDTH
+    } else {
+        u64::try_from(u128::from(current.0.min(total.0)) * u128::from(WIDTH) / u128::from(total.0))
+            .unwrap_or(WIDTH)
+    };
+    let filled = usize::try_from(done).unwrap_or(0);
+    let empty = usize::try_from(WIDTH - done).unwrap_or(0);
+    format!("[{}>{}]  {current}/{total}", "=".repeat(filled), " ".repeat(empty))
+}
+
+/// The last line of a load, by reference or id.
+pub fn loaded(id: &str, references: &[String]) -> Vec<Value> {
+    if references.is_empty() {
+        return vec![json!({"stream": format!("Loaded image ID: sha256:{id}\n")})];
+    }
+    let line = |reference: &String| json!({"stream": format!("Loaded image: {reference}\n")});
+    references.iter().map(line).collect()
+}
+
+/// Trouble after the answer has begun.
+pub fn trouble(message: &str) -> Value {
+    json!({"errorDetail": {"message": message}, "error": message})
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn progress_reads_as_a_bar() {
+        let line = loading("sha256:0123456789abcdef", Bytes::mib(1), Bytes::mib(4));
+        assert_eq!(line["id"], "0123456789ab");
+        let bar = line["progress"].as_str().unwrap();
+        assert!(bar.starts_with("[============>  ") && bar.ends_with("1 MiB/4 MiB"), "{bar}");
+        assert!(super::bar(Bytes(0), Bytes(0)).starts_with("[====="));
+    }
+
+    #[test]
+    fn what_is_there_is_said_otherwise_of_a_pull_and_a_push() {
+        assert_eq!(layer(Way::Pull, "a", &LayerStep::Present)["status"], "Already exists");
+        assert_eq!(layer(Way::Push, "a", &LayerStep::Present)["status"], "Layer already exists");
+        let (current, total) = (Bytes(5), Bytes(10));
+        let line = layer(Way::Pull, "a", &LayerStep::Downloading { current, total });
+        assert_eq!(line["progressDetail"], json!({"current": 5, "total": 10}));
+    }
+}

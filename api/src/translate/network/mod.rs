@@ -1,0 +1,220 @@
+//! Networks as Docker shows them, and in `request` the body of `POST /networks/create`.
+
+pub mod nic;
+pub mod ports;
+mod request;
+
+pub use request::{NetworkRequest, read_address};
+
+use self::request::{ATTACHABLE, RANGE_GIVEN};
+use super::filter::Filters;
+use super::{Invalid, time};
+use berth_model::command::NewNetwork;
+use berth_model::container::NetworkMode;
+use berth_model::network::{DEFAULT_NETWORK, MTU, Network, Subnet, Trust};
+use berth_model::{ContainerVm, EndpointId, NetworkId, Timestamp};
+use serde_json::{Map, Value, json};
+use sha2::{Digest as _, Sha256};
+use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
+
+/// Names that `GET /networks` can filter by.
+pub const FILTERS: &[&str] = &["dangling", "driver", "id", "label", "name", "scope", "type"];
+/// What serves all networks that a client makes, in Docker's word.
+pub const DRIVER: &str = "bridge";
+/// The same of container networks, which operators make.
+pub const EXTERNAL: &str = "external";
+/// The network of containers without one.
+pub const NONE: &str = "none";
+
+const DEFAULT_SUBNET: Subnet = Subnet { address: Ipv4Addr::new(172, 17, 0, 0), prefix: 16 };
+const DEFAULT_GATEWAY: Ipv4Addr = Ipv4Addr::new(172, 17, 0, 1);
+/// QEMU's user-mode network, the same in every container VM and reached by none.
+const USER_SUBNET: Subnet = Subnet { address: Ipv4Addr::new(10, 0, 2, 0), prefix: 24 };
+const USER_GATEWAY: Ipv4Addr = Ipv4Addr::new(10, 0, 2, 2);
+
+/// A network as clients see it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Listed<'a> {
+    pub id: NetworkId,
+    pub name: &'a str,
+    pub driver: &'static str,
+    /// With its gateway.
+    subnet: Option<(Subnet, Ipv4Addr)>,
+    /// What the fleet has of it: nothing of `none`, nor of `bridge` before its first container.
+    pub kept: Option<&'a Network>,
+}
+
+/// Whether no client can make or remove one of that name.
+pub fn is_predefined(name: &str) -> bool {
+    [DEFAULT_NETWORK, NONE, "host", "default"].contains(&name)
+}
+
+/// Of one that every endpoint has: the same on every replica, and another at every endpoint.
+pub fn predefined_id(endpoint: EndpointId, name: &str) -> NetworkId {
+    let mut hash = Sha256::new();
+    hash.update(endpoint.as_bytes());
+    hash.update(name);
+    NetworkId::from_bytes(hash.finalize().into())
+}
+
+/// All of an endpoint, of which the fleet has `kept`. `known`: its hosts know networks.
+pub fn all<'a>(
+    endpoint: EndpointId,
+    kept: impl Iterator<Item = &'a Network>,
+    known: bool,
+) -> Vec<Listed<'a>> {
+    let mut all: Vec<Listed<'a>> = kept.map(Listed::of).collect();
+    let predefined = |name, driver, subnet| {
+        let id = predefined_id(endpoint, name);
+        Listed { id, name, driver, subnet, kept: None }
+    };
+    if !all.iter().any(|network| network.name == DEFAULT_NETWORK) {
+        let subnet =
+            if known { (DEFAULT_SUBNET, DEFAULT_GATEWAY) } else { (USER_SUBNET, USER_GATEWAY) };
+        all.insert(0, predefined(DEFAULT_NETWORK, DRIVER, Some(subnet)));
+    }
+    all.push(predefined(NONE, "null", None));
+    all
+}
+
+/// The one of containers that name none, as it is made.
+pub fn default_network(endpoint: EndpointId) -> NewNetwork {
+    NewNetwork {
+        id: predefined_id(endpoint, DEFAULT_NETWORK),
+        name: DEFAULT_NETWORK.to_owned(),
+        subnet: Some(DEFAULT_SUBNET),
+        gateway: Some(DEFAULT_GATEWAY),
+        range: None,
+        reserved: BTreeMap::new(),
+        internal: false,
+        mtu: MTU,
+        options: BTreeMap::new(),
+        labels: BTreeMap::new(),
+        trust: Trust::Open,
+        subnet6: None,
+        outer: None,
+    }
+}
+
+impl<'a> Listed<'a> {
+    fn of(network: &'a Network) -> Listed<'a> {
+        Listed {
+            id: network.id,
+            name: &network.name,
+            driver: if network.outer.is_some() { EXTERNAL } else { DRIVER },
+            subnet: Some((network.subnet, network.gateway)),
+            kept: Some(network),
+        }
+    }
+
+    /// Whether a container VM is on it, running or not.
+    pub fn has(&self, vm: &ContainerVm) -> bool {
+        match &vm.spec.network {
+            NetworkMode::None => self.name == NONE,
+            NetworkMode::Egress => self.name == DEFAULT_NETWORK,
+            NetworkMode::Attached(attached) => {
+                attached.nics.iter().any(|nic| nic.network == self.id)
+            }
+        }
+    }
+
+    /// `created` is when its endpoint was made; `running` are the containers on it, which the list of
+    /// networks leaves out.
+    pub fn show<'b>(
+        &self,
+        created: Timestamp,
+        running: impl Iterator<Item = &'b ContainerVm>,
+    ) -> Value {
+        let containers: Map<String, Value> =
+            running.map(|vm| (vm.id.to_string(), self.member(vm))).collect();
+        let nothing = BTreeMap::new();
+        let (options, labels) = match self.kept {
+            Some(network) => (&network.options, &network.meta.labels),
+            None => (&nothing, &nothing),
+        };
+        let mut options = options.clone();
+        let attachable = options.remove(ATTACHABLE).is_some();
+        options.remove(RANGE_GIVEN);
+        json!({
+            "Name": self.name,
+            "Id": self.id.to_string(),
+            "Created": time::show(self.kept.map_or(created, |network| network.meta.created_at)),
+            "Scope": "local",
+            "Driver": self.driver,
+            "EnableIPv4": true,
+            "EnableIPv6": self.kept.is_some_and(|network| network.subnet6.is_some()),
+            "IPAM": {"Driver": "default", "Options": null, "Config": self.subnets()},
+            "Internal": self.kept.is_some_and(|network| network.internal),
+            "Attachable": attachable,
+            "Ingress": false,
+            "ConfigFrom": {"Network": ""},
+            "ConfigOnly": false,
+            "Containers": containers,
+            "Options": options,
+            "Labels": labels,
+        })
+    }
+
+    fn subnets(&self) -> Value {
+        let Some((subnet, gateway)) = self.subnet else { return json!([]) };
+        let mut shown = json!({"Subnet": subnet.to_string(), "Gateway": gateway.to_string()});
+        let mut second = None;
+        if let Some(network) = self.kept {
+            second = network.subnet6.map(|subnet6| {
+                let gateway = subnet6.of(gateway).to_string();
+                json!({"Subnet": subnet6.to_string(), "Gateway": gateway})
+            });
+            if network.range != subnet || network.options.contains_key(RANGE_GIVEN) {
+                shown["IPRange"] = json!(network.range.to_string());
+            }
+            if !network.reserved.is_empty() {
+                shown["AuxiliaryAddresses"] = json!(network.reserved);
+            }
+        }
+        Value::Array([shown].into_iter().chain(second).collect())
+    }
+
+    fn member(&self, vm: &ContainerVm) -> Value {
+        let mut shown = json!({
+            "Name": vm.name, "EndpointID": "", "MacAddress": "", "IPv4Address": "",
+            "IPv6Address": "",
+        });
+        let nics = vm.spec.network.attachments().into_iter().flat_map(|attached| &attached.nics);
+        for found in nics.filter(|found| found.network == self.id) {
+            let prefix = self.subnet.map_or(0, |(subnet, _)| subnet.prefix);
+            shown["EndpointID"] = json!(nic::endpoint_id(vm.id, self.id));
+            shown["MacAddress"] = json!(nic::show_mac(found.mac));
+            if found.address.is_unspecified() {
+                continue;
+            }
+            shown["IPv4Address"] = json!(format!("{}/{prefix}", found.address));
+            if let Some(subnet6) = self.kept.and_then(|network| network.subnet6) {
+                let address = subnet6.of(found.address);
+                shown["IPv6Address"] = json!(format!("{address}/{}", subnet6.prefix));
+            }
+        }
+        shown
+    }
+
+    /// `is_used`: some container is on it, running or not.
+    pub fn passes(&self, filters: &Filters, is_used: bool) -> Result<bool, Invalid> {
+        let id = self.id.to_string();
+        let predefined = is_predefined(self.name);
+        let kind = if predefined { "builtin" } else { "custom" };
+        let nothing = BTreeMap::new();
+        let labels = self.kept.map_or(&nothing, |network| &network.meta.labels);
+        // Those that are always there count as used.
+        let dangling = !predefined && !is_used;
+        Ok(filters.truth("dangling")?.is_none_or(|wanted| wanted == dangling)
+            && filters.pass("name", |wanted| self.name.contains(wanted))
+            && filters.pass("id", |wanted| id.starts_with(wanted))
+            && filters.pass("driver", |wanted| wanted == self.driver)
+            && filters.pass("scope", |wanted| wanted == "local")
+            && filters.pass("type", |wanted| wanted == kind)
+            && filters.pass_labels(labels))
+    }
+}
+
+#[cfg(test)]
+mod tests;

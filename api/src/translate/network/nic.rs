@@ -1,0 +1,473 @@
+//! A container's place on a network: what clients wish of it, and how it is shown.
+
+use super::{self as network, NONE, ports};
+use crate::translate::Invalid;
+use crate::translate::container::Surroundings;
+use crate::translate::container::request::{CreateRequest, HostConfig};
+use berth_model::container::NetworkMode;
+use berth_model::network::{DEFAULT_NETWORK, Linked, Nic, mac_of};
+use berth_model::{ContainerId, ContainerVm, NetworkId, Rates, VmState, notation};
+use bollard_stubs::models::{EndpointIpamConfig, EndpointSettings, NetworkSettings};
+use serde::Deserialize;
+use serde_json::{Value, json};
+use sha2::{Digest as _, Sha256};
+use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
+
+const NO_IP6: &str =
+    "a container's IPv6 address follows from its IPv4 address; use --ip, and leave --ip6 out";
+/// Bytes a second that a container may send, and be sent.
+const RATE_OUT: &str = "berth.rate.out";
+const RATE_IN: &str = "berth.rate.in";
+/// Slower, a full frame waits for longer than a client.
+const RATE_MIN: u64 = 1_000;
+
+/// `EndpointSettings`, as far as a client can ask for them.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct EndpointRequest {
+    #[serde(rename = "IPAMConfig")]
+    pub ipam_config: Option<AddressRequest>,
+    pub links: Option<Vec<String>>,
+    pub mac_address: Option<String>,
+    pub aliases: Option<Vec<String>>,
+    pub driver_opts: Option<BTreeMap<String, String>>,
+    pub gw_priority: Option<i64>,
+    /// Output of inspect that a client sends back, as is the next. It asks for nothing, but shows whether
+    /// `mac_address` was generated.
+    #[serde(rename = "IPAddress")]
+    pub ip_address: Option<String>,
+    #[serde(rename = "EndpointID")]
+    pub endpoint_id: Option<String>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+pub struct AddressRequest {
+    #[serde(rename = "IPv4Address")]
+    pub ipv4: Option<String>,
+    #[serde(rename = "IPv6Address")]
+    pub ipv6: Option<String>,
+}
+
+/// The same, understood; what is `None` is drawn.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct NicWish {
+    pub address: Option<Ipv4Addr>,
+    pub mac: Option<[u8; 6]>,
+    pub aliases: Vec<String>,
+    /// Containers as their client calls them, and what they are called here.
+    pub links: Vec<(String, String)>,
+    pub priority: i32,
+    pub rates: Rates,
+    /// The settings are a copy of those of a running container.
+    pub copied: bool,
+}
+
+impl EndpointRequest {
+    pub fn wish(&self) -> Result<NicWish, Invalid> {
+        let said = |text: &Option<String>| text.clone().filter(|text| !text.is_empty());
+        let addresses = self.ipam_config.clone().unwrap_or_default();
+        if said(&addresses.ipv6).is_some() {
+            return Err(Invalid::bad(NO_IP6));
+        }
+        // A MAC address that was generated from the old container's IP address stays with that address.
+        let old_address = self.ip_address.as_ref().and_then(|text| text.parse().ok());
+        let mac = said(&self.mac_address).map(|text| read_mac(&text)).transpose()?;
+        let copied = said(&self.endpoint_id).is_some();
+        let mac = mac.filter(|mac| !copied || old_address.map(mac_of) != Some(*mac));
+        let address = said(&addresses.ipv4).map(|text| network::read_address(&text)).transpose()?;
+        let priority = self.gw_priority.unwrap_or(0);
+        Ok(NicWish {
+            address,
+            mac,
+            copied,
+            aliases: self.aliases.clone().unwrap_or_default(),
+            links: self.links.iter().flatten().map(|text| read_link(text)).collect(),
+            priority: i32::try_from(priority)
+                .map_err(|_| Invalid::bad(format!("invalid GwPriority: {priority}")))?,
+            rates: self.driver_opts.as_ref().map(rates).transpose()?.unwrap_or_default(),
+        })
+    }
+}
+
+/// What the driver's options ask for: there are no others.
+pub fn rates(options: &BTreeMap<String, String>) -> Result<Rates, Invalid> {
+    let mut rates = Rates::default();
+    for (option, value) in options {
+        let rate = match option.as_str() {
+            RATE_OUT => &mut rates.out,
+            RATE_IN => &mut rates.into,
+            _ => {
+                return Err(Invalid::bad(format!(
+                    "unknown option \"{option}\" of a container's place on a network; there are {RATE_OUT} and \
+                     {RATE_IN}, in bytes a second"
+                )));
+            }
+        };
+        *rate = read_rate(value).ok_or_else(|| {
+            Invalid::bad(format!(
+                "invalid {option}: {value:?}; write bytes a second, such as 500k, 10M or 1G, and at least 1k"
+            ))
+        })?;
+    }
+    Ok(rates)
+}
+
+/// `10M`, in powers of 1,000 as rates are. Case does not matter: the docker CLI lowercases `--network`.
+fn read_rate(text: &str) -> Option<u64> {
+    notation::rate(text).filter(|rate| *rate >= RATE_MIN)
+}
+
+/// The networks of a container that is made, as its client calls them; that of its network mode is the first.
+/// As with the engine, `bridge` is only for those that name no other.
+pub fn wishes(request: &CreateRequest) -> Result<Vec<(String, NicWish)>, Invalid> {
+    let nothing = HostConfig::default();
+    let host = request.host_config.as_ref().unwrap_or(&nothing);
+    let mode = called(host.network_mode.as_deref().unwrap_or_default());
+    let config = request.networking_config.iter();
+    let named = config.flat_map(|config| config.endpoints_config.iter().flatten());
+    let wishes = named.map(|(name, endpoint)| {
+        let wish = endpoint.clone().unwrap_or_default().wish()?;
+        Ok((called(name).to_owned(), wish))
+    });
+    let mut wishes = wishes.collect::<Result<Vec<_>, Invalid>>()?;
+    match wishes.iter().position(|(name, _)| name == mode) {
+        Some(position) => wishes[..=position].rotate_right(1),
+        None if wishes.is_empty() || mode != DEFAULT_NETWORK => {
+            wishes.insert(0, (mode.to_owned(), NicWish::default()));
+        }
+        None => {}
+    }
+    let Some((_, first)) = wishes.first_mut() else { return Ok(wishes) };
+    for link in host.links.iter().flatten().map(|text| read_link(text)) {
+        if !first.links.contains(&link) {
+            first.links.push(link);
+        }
+    }
+    if let Some(text) = request.mac_address.as_ref().filter(|text| !text.is_empty()) {
+        let mac = read_mac(text)?;
+        if first.mac.is_some_and(|own| own != mac) {
+            return Err(Invalid::bad(
+                "the container-wide MAC address must match the endpoint-specific MAC address for the \
+                 main network, or be left empty",
+            ));
+        }
+        first.mac = Some(mac);
+    }
+    Ok(wishes)
+}
+
+fn called(name: &str) -> &str {
+    if matches!(name, "" | "default") { DEFAULT_NETWORK } else { name }
+}
+
+/// `db:database`, `db` alone, or `/db:/web/database` as inspect shows it.
+fn read_link(text: &str) -> (String, String) {
+    let (container, alias) = text.split_once(':').unwrap_or((text, text));
+    let alias = alias.rsplit_once('/').map_or(alias, |(_, last)| last);
+    (container.trim_start_matches('/').to_owned(), alias.to_owned())
+}
+
+pub fn linked_name(linked: &Linked, around: &Surroundings<'_>) -> String {
+    match linked {
+        Linked::Container(id) => {
+            around.linked.get(id).map_or_else(|| id.short(), |name| (*name).to_owned())
+        }
+        Linked::Named(name) => name.clone(),
+    }
+}
+
+/// `02:42:ac:11:00:02`; zeros are none.
+fn read_mac(text: &str) -> Result<[u8; 6], Invalid> {
+    let wrong = || Invalid::bad(format!("invalid MAC address: {text}"));
+    let separator = if text.contains('-') { '-' } else { ':' };
+    let parts = text.split(separator).map(|part| {
+        let digits = part.len() == 2 && part.bytes().all(|byte| byte.is_ascii_hexdigit());
+        digits.then(|| u8::from_str_radix(part, 16).ok()).flatten().ok_or_else(wrong)
+    });
+    let bytes = parts.collect::<Result<Vec<u8>, Invalid>>()?;
+    let mac: [u8; 6] = bytes.try_into().map_err(|_| wrong())?;
+    if mac == [0; 6] { Err(wrong()) } else { Ok(mac) }
+}
+
+pub fn show_mac(mac: [u8; 6]) -> String {
+    mac.map(|byte| format!("{byte:02x}")).join(":")
+}
+
+/// What Docker calls a container's place on a network by.
+pub fn endpoint_id(container: ContainerId, network: NetworkId) -> String {
+    let mut hash = Sha256::new();
+    hash.update(container.as_bytes());
+    hash.update(network.as_bytes());
+    hash.finalize().iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+/// Docker's word for the network of one that was not made by a request of Docker's.
+pub fn network_mode(network: &NetworkMode) -> &'static str {
+    match network {
+        NetworkMode::None => NONE,
+        NetworkMode::Egress | NetworkMode::Attached(_) => DEFAULT_NETWORK,
+    }
+}
+
+/// The network that `docker ps` tells of as its mode.
+pub fn first_network<'a>(vm: &ContainerVm, around: &Surroundings<'a>) -> &'a str {
+    let first = vm.spec.network.attachments().and_then(|attached| attached.nics.first());
+    let network = first.and_then(|nic| around.networks.iter().find(|it| it.id == nic.network));
+    network.map_or(network_mode(&vm.spec.network), |network| network.name.as_str())
+}
+
+pub fn network_settings(vm: &ContainerVm, around: &Surroundings<'_>) -> NetworkSettings {
+    let networks = match &vm.spec.network {
+        NetworkMode::Attached(attached) => {
+            attached.nics.iter().map(|nic| settings(vm, nic, around)).collect()
+        }
+        mode @ (NetworkMode::None | NetworkMode::Egress) => {
+            let name = network_mode(mode);
+            let id = network::predefined_id(vm.endpoint(), name);
+            [(name.to_owned(), bare(id))].into()
+        }
+    };
+    NetworkSettings {
+        sandbox_id: Some(String::new()),
+        sandbox_key: Some(String::new()),
+        ports: Some(ports::bound(vm, around)),
+        networks: Some(networks),
+    }
+}
+
+/// Without addresses, as of one that does not run.
+fn bare(network: NetworkId) -> EndpointSettings {
+    EndpointSettings {
+        network_id: Some(network.to_string()),
+        endpoint_id: Some(String::new()),
+        gateway: Some(String::new()),
+        ip_address: Some(String::new()),
+        ip_prefix_len: Some(0),
+        mac_address: Some(String::new()),
+        ..EndpointSettings::default()
+    }
+}
+
+/// By the network's name, or by its id once it is gone.
+fn settings(vm: &ContainerVm, nic: &Nic, around: &Surroundings<'_>) -> (String, EndpointSettings) {
+    let network = around.networks.iter().find(|network| network.id == nic.network);
+    let mut shown = bare(nic.network);
+    shown.ipam_config = nic.fixed.then(|| EndpointIpamConfig {
+        ipv4_address: Some(nic.address.to_string()),
+        ..EndpointIpamConfig::default()
+    });
+    let links = nic.links.iter();
+    let links = links.map(|(alias, linked)| format!("{}:{alias}", linked_name(linked, around)));
+    shown.links = Some(links.collect::<Vec<_>>()).filter(|links| !links.is_empty());
+    shown.aliases = Some(nic.aliases.clone()).filter(|aliases| !aliases.is_empty());
+    shown.gw_priority = Some(nic.priority.into());
+    if nic.rates != Rates::default() {
+        shown.driver_opts = Some(options(nic.rates).into_iter().collect());
+    }
+    // Nobody resolves names on the others.
+    if network.is_some_and(|network| !network.is_default() && network.outer.is_none()) {
+        shown.dns_names = Some(names(vm, nic));
+    }
+    // One that the client named is shown before the start, too; others end with the address.
+    if network.is_some_and(|network| network.outer.is_none())
+        && nic.mac[2..] != nic.address.octets()
+    {
+        shown.mac_address = Some(show_mac(nic.mac));
+    }
+    if let Some(network) = network
+        && matches!(vm.state, VmState::Running { .. })
+    {
+        shown.endpoint_id = Some(endpoint_id(vm.id, nic.network));
+        shown.gateway = Some(network.gateway.to_string());
+        shown.mac_address = Some(show_mac(nic.mac));
+        // A server on a container network may have given none yet.
+        if !nic.address.is_unspecified() {
+            shown.ip_address = Some(nic.address.to_string());
+            shown.ip_prefix_len = Some(network.subnet.prefix.into());
+        }
+        if let Some(subnet6) = network.subnet6 {
+            shown.ipv6_gateway = Some(subnet6.of(network.gateway).to_string());
+            shown.global_ipv6_address = Some(subnet6.of(nic.address).to_string());
+            shown.global_ipv6_prefix_len = Some(subnet6.prefix.into());
+        }
+    }
+    (network.map_or_else(|| nic.network.to_string(), |network| network.name.clone()), shown)
+}
+
+/// As [`rates`] reads them.
+fn options(rates: Rates) -> BTreeMap<String, String> {
+    let limited = [(RATE_OUT, rates.out), (RATE_IN, rates.into)].into_iter();
+    let limited = limited.filter(|(_, rate)| *rate > 0);
+    limited.map(|(option, rate)| (option.to_owned(), rate.to_string())).collect()
+}
+
+/// Under which others on the network find it.
+fn names(vm: &ContainerVm, nic: &Nic) -> Vec<String> {
+    let mut names = vec![vm.name.clone()];
+    let more = [vm.id.short(), vm.spec.hostname.clone()];
+    for name in nic.aliases.iter().cloned().chain(more) {
+        if !name.is_empty() && !names.contains(&name) {
+            names.push(name);
+        }
+    }
+    names
+}
+
+/// Adds the members of `Networks` that Docker Engine shows even when they are empty, and spells driver options as
+/// the create request did.
+pub fn complete(networks: &mut Value, request: &CreateRequest) {
+    let config = request.networking_config.as_ref();
+    let asked = config.and_then(|config| config.endpoints_config.as_ref());
+    for (name, shown) in networks.as_object_mut().into_iter().flatten() {
+        let Some(members) = shown.as_object_mut() else { continue };
+        for member in ["IPAMConfig", "Links", "Aliases", "DriverOpts", "DNSNames"] {
+            members.entry(member).or_insert(Value::Null);
+        }
+        for member in ["IPv6Gateway", "GlobalIPv6Address"] {
+            members.entry(member).or_insert(json!(""));
+        }
+        for member in ["GwPriority", "GlobalIPv6PrefixLen"] {
+            members.entry(member).or_insert(json!(0));
+        }
+        let spelled = asked.and_then(|asked| asked.get(name)?.as_ref()?.driver_opts.as_ref());
+        let is_same = |rates| shown["DriverOpts"] == json!(options(rates));
+        if let Some(spelled) = spelled.filter(|spelled| rates(spelled).is_ok_and(is_same)) {
+            shown["DriverOpts"] = json!(spelled);
+        }
+    }
+}
+
+/// Makes `Networks` what clients of before API 1.45 look for: the short id is an alias. Before 1.44 there were
+/// no `DNSNames` (`has_names`).
+pub fn show_to_older(networks: &mut Value, container: ContainerId, has_names: bool) {
+    for (_, endpoint) in networks.as_object_mut().into_iter().flatten() {
+        let Some(members) = endpoint.as_object_mut() else { continue };
+        // The default network has no names.
+        if !members.get("DNSNames").is_some_and(Value::is_array) {
+            continue;
+        }
+        let mut aliases =
+            members.get("Aliases").and_then(Value::as_array).cloned().unwrap_or_default();
+        if !aliases.contains(&json!(container.short())) {
+            aliases.push(json!(container.short()));
+        }
+        members.insert("Aliases".to_owned(), Value::Array(aliases));
+        if !has_names {
+            members.remove("DNSNames");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn check(body: Value) -> String {
+        let wishes = CreateRequest::read(body).and_then(|request| wishes(&request));
+        match wishes {
+            Ok(wishes) => {
+                let names = wishes.iter().map(|(name, _)| name.as_str());
+                names.collect::<Vec<_>>().join(" ")
+            }
+            Err(invalid) => invalid.to_string(),
+        }
+    }
+
+    #[test]
+    fn the_network_of_the_mode_is_the_first_and_bridge_is_for_those_without_another() {
+        assert_eq!(check(json!({})), "bridge");
+        assert_eq!(check(json!({"HostConfig": {"NetworkMode": "default"}})), "bridge");
+        assert_eq!(check(json!({"HostConfig": {"NetworkMode": "web"}})), "web");
+        let both = |mode: &str| {
+            let endpoints = json!({"EndpointsConfig": {"back": {}, "front": null}});
+            check(json!({"HostConfig": {"NetworkMode": mode}, "NetworkingConfig": endpoints}))
+        };
+        assert_eq!(both("front"), "front back");
+        assert_eq!(both("default"), "back front");
+        assert_eq!(both("web"), "web back front");
+    }
+
+    #[test]
+    fn what_is_said_of_the_whole_container_is_for_its_first_network() {
+        let body = json!({
+            "MacAddress": "02:42:0A:00:00:05",
+            "HostConfig": {"NetworkMode": "web", "Links": ["db:database", "/cache", "/db:/web/database"]},
+        });
+        let found = wishes(&CreateRequest::read(body).unwrap()).unwrap().remove(0).1;
+        assert_eq!(found.mac, Some([2, 0x42, 10, 0, 0, 5]));
+        let links = [("db", "database"), ("cache", "cache")];
+        assert_eq!(found.links, links.map(|(name, alias)| (name.to_owned(), alias.to_owned())));
+        let other = json!({
+            "MacAddress": "02:42:0a:00:00:05",
+            "NetworkingConfig": {"EndpointsConfig": {"web": {"MacAddress": "02:42:0a:00:00:06"}}},
+        });
+        assert!(check(other).starts_with("the container-wide MAC address"));
+    }
+
+    #[test]
+    fn addresses_are_read_strictly() {
+        let endpoint = |endpoint: Value| {
+            check(json!({"NetworkingConfig": {"EndpointsConfig": {"web": endpoint}}}))
+        };
+        assert_eq!(endpoint(json!({"IPAMConfig": {"IPv4Address": "10.0.0.5"}})), "web");
+        assert_eq!(endpoint(json!({"IPAMConfig": {"IPv6Address": "fd00::5"}})), NO_IP6);
+        let wrong = endpoint(json!({"IPAMConfig": {"IPv4Address": "10.0.0"}}));
+        assert_eq!(wrong, "invalid IPv4 address: 10.0.0");
+        for mac in ["02:42", "02:42:0a:00:00:0x", "+2:42:0a:00:00:01", "00:00:00:00:00:00"] {
+            let text = endpoint(json!({"MacAddress": mac}));
+            assert_eq!(text, format!("invalid MAC address: {mac}"));
+        }
+    }
+
+    #[test]
+    fn addresses_that_inspect_showed_ask_for_nothing() {
+        let read = |mac: &str| {
+            let shown = json!({"EndpointID": "e1", "IPAddress": "10.0.0.6", "MacAddress": mac});
+            serde_json::from_value::<EndpointRequest>(shown).unwrap().wish().unwrap()
+        };
+        assert_eq!(read("02:42:0a:00:00:06"), NicWish { copied: true, ..NicWish::default() });
+        assert_eq!(read("02:42:0a:00:00:07").mac, Some([2, 0x42, 10, 0, 0, 7]));
+    }
+
+    #[test]
+    fn rates_are_read_strictly() {
+        let read =
+            |option: &str, value: &str| rates(&[(option.to_owned(), value.to_owned())].into());
+        for (value, bytes) in [
+            ("1000", 1000),
+            ("500k", 500_000),
+            ("10M", 10_000_000),
+            ("1.5 M", 1_500_000),
+            ("10m", 10_000_000),
+            ("2G", 2_000_000_000),
+        ] {
+            assert_eq!(read(RATE_OUT, value), Ok(Rates { out: bytes, into: 0 }));
+            assert_eq!(read(RATE_IN, value), Ok(Rates { out: 0, into: bytes }));
+        }
+        for value in ["", "0", "999", "0k", "k", "-1k", "1,5M", "1kk", "99999999999G"] {
+            let refused = read(RATE_OUT, value).unwrap_err().to_string();
+            assert!(refused.starts_with("invalid berth.rate.out"), "{value}: {refused}");
+        }
+        let refused = read("com.docker.network.endpoint.ifname", "eth7").unwrap_err().to_string();
+        assert!(refused.contains("ifname") && refused.contains(RATE_IN), "{refused}");
+        let limits = Rates { out: 10_000_000, into: 1000 };
+        assert_eq!(rates(&options(limits)), Ok(limits));
+    }
+
+    #[test]
+    fn older_clients_find_the_short_id_among_the_aliases() {
+        let container = ContainerId::from_bytes([7; 32]);
+        let networks = json!({"bridge": {}, "web": {"Aliases": ["a"], "DNSNames": ["web", "a"]}});
+        let shown = |has_names| {
+            let mut networks = networks.clone();
+            show_to_older(&mut networks, container, has_names);
+            networks
+        };
+        assert_eq!(shown(true)["web"]["Aliases"], json!(["a", container.short()]));
+        assert_eq!(shown(true)["web"]["DNSNames"], json!(["web", "a"]));
+        let oldest = json!({"bridge": {}, "web": {"Aliases": ["a", container.short()]}});
+        assert_eq!(shown(false), oldest);
+    }
+}

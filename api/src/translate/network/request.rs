@@ -1,0 +1,233 @@
+//! The body of `POST /networks/create`.
+
+use crate::translate::Invalid;
+use berth_model::NetworkId;
+use berth_model::command::NewNetwork;
+use berth_model::network::{KeptAddresses, MTU, Subnet, Subnet6, Trust};
+use serde::Deserialize;
+use serde_json::Value;
+use std::collections::BTreeMap;
+use std::net::{Ipv4Addr, Ipv6Addr};
+
+pub const MTU_OPTION: &str = "com.docker.network.driver.mtu";
+/// `false` leaves containers their published ports among themselves, and nothing else.
+pub const ICC_OPTION: &str = "com.docker.network.bridge.enable_icc";
+/// Options that networks have anyway.
+pub const GIVEN_OPTIONS: [(&str, &str); 2] = [
+    ("com.docker.network.bridge.enable_ip_masquerade", "true"),
+    ("com.docker.network.bridge.host_binding_ipv4", "0.0.0.0"),
+];
+
+/// Stored among a network's options, and not shown there: settings without effect that inspect has to repeat.
+pub const ATTACHABLE: &str = "berth.requested.attachable";
+pub const RANGE_GIVEN: &str = "berth.requested.ip-range";
+
+/// One of its own, drawn by the fleet.
+const DRAWN: Subnet6 = Subnet6 { address: Ipv6Addr::UNSPECIFIED, prefix: 64 };
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct NetworkRequest {
+    pub name: Option<String>,
+    pub driver: Option<String>,
+    pub internal: Option<bool>,
+    pub attachable: Option<bool>,
+    #[serde(rename = "IPAM")]
+    pub ipam: Option<Ipam>,
+    #[serde(rename = "EnableIPv6")]
+    pub enable_ipv6: Option<bool>,
+    pub options: Option<BTreeMap<String, String>>,
+    pub labels: Option<BTreeMap<String, String>>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Ipam {
+    pub config: Option<Vec<IpamConfig>>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct IpamConfig {
+    pub subnet: Option<String>,
+    #[serde(rename = "IPRange")]
+    pub ip_range: Option<String>,
+    pub gateway: Option<String>,
+    pub auxiliary_addresses: Option<BTreeMap<String, String>>,
+}
+
+impl IpamConfig {
+    fn is_ipv6(&self) -> bool {
+        self.subnet.as_ref().is_some_and(|subnet| subnet.contains(':'))
+    }
+}
+
+impl NetworkRequest {
+    /// Reads what `fields::check_network_create` let through.
+    pub fn read(checked: Value) -> Result<Self, Invalid> {
+        serde_json::from_value(checked)
+            .map_err(|error| Invalid::bad(format!("invalid network configuration: {error}")))
+    }
+
+    /// The same, understood.
+    pub fn new_network(self, id: NetworkId) -> Result<NewNetwork, Invalid> {
+        let name = self.name.unwrap_or_default();
+        check_name(&name)?;
+        check_driver(self.driver.as_deref().unwrap_or_default())?;
+        let mut options = self.options.unwrap_or_default();
+        let (mtu, trust) = read_options(&options)?;
+        let configs = self.ipam.unwrap_or_default().config.unwrap_or_default();
+        let (configs6, mut configs): (Vec<_>, Vec<_>) =
+            configs.into_iter().partition(IpamConfig::is_ipv6);
+        if configs.len() > 1 || configs6.len() > 1 {
+            return Err(Invalid::bad(
+                "a network has one subnet of IPv4 and one of IPv6; make another network for the other one",
+            ));
+        }
+        // Clients say that they want no IPv6 also where they name a subnet of it.
+        let drawn = self.enable_ipv6.unwrap_or(false).then_some(DRAWN);
+        let config = configs.pop().unwrap_or_default();
+        let subnet = said(config.subnet).map(|text| read_subnet(&text)).transpose()?;
+        let range = said(config.ip_range).map(|text| read_subnet(&text)).transpose()?;
+        let gateway = said(config.gateway).map(|text| read_address(&text)).transpose()?;
+        let subnet6 = configs6.into_iter().next().map(|config| read_subnet6(config, gateway));
+        let subnet6 = subnet6.transpose()?.or(drawn);
+        let reserved = config.auxiliary_addresses.unwrap_or_default().into_iter();
+        let reserved = reserved.map(|(name, text)| Ok((name, read_address(&text)?)));
+        let reserved = reserved.collect::<Result<BTreeMap<_, _>, Invalid>>()?;
+        if subnet.is_none() && (range.is_some() || gateway.is_some() || !reserved.is_empty()) {
+            return Err(Invalid::bad(
+                "a gateway, a range and auxiliary addresses lie in a subnet; name it with --subnet",
+            ));
+        }
+        let is_whole = range.is_some() && range == subnet;
+        for (option, is_set) in
+            [(ATTACHABLE, self.attachable == Some(true)), (RANGE_GIVEN, is_whole)]
+        {
+            options.extend(is_set.then(|| (option.to_owned(), String::new())));
+        }
+        Ok(NewNetwork {
+            id,
+            name,
+            subnet,
+            gateway,
+            range,
+            reserved,
+            internal: self.internal.unwrap_or(false),
+            mtu,
+            options,
+            labels: self.labels.unwrap_or_default(),
+            trust,
+            subnet6,
+            outer: None,
+        })
+    }
+}
+
+fn said(text: Option<String>) -> Option<String> {
+    text.filter(|text| !text.is_empty())
+}
+
+fn check_name(name: &str) -> Result<(), Invalid> {
+    let fits = name.len() <= 255
+        && name.starts_with(|c: char| c.is_ascii_alphanumeric())
+        && name.chars().all(|c| c.is_ascii_alphanumeric() || "_.-".contains(c));
+    if fits {
+        return Ok(());
+    }
+    Err(Invalid::bad(format!(
+        "invalid network name: {name:?}; only [a-zA-Z0-9][a-zA-Z0-9_.-]* is allowed"
+    )))
+}
+
+fn check_driver(driver: &str) -> Result<(), Invalid> {
+    match driver {
+        "" | super::DRIVER => Ok(()),
+        "macvlan" | "ipvlan" | super::EXTERNAL => Err(Invalid::bad(
+            "networks of the building are made by whoever operates the hosts: berth network set; once one is \
+             there, docker network ls shows it, and --network joins it",
+        )),
+        "overlay" => Err(Invalid::bad("bridge networks span all hosts here; use driver bridge")),
+        other => Err(Invalid::NotFound(format!("plugin \"{other}\" not found"))),
+    }
+}
+
+/// The MTU, and who may speak with whom; which addresses are kept is only checked, and all other options
+/// must say what is so anyway.
+fn read_options(options: &BTreeMap<String, String>) -> Result<(u16, Trust), Invalid> {
+    let (mut mtu, mut trust) = (MTU, Trust::Open);
+    for (option, value) in options {
+        if option == MTU_OPTION {
+            let wanted: u32 =
+                value.parse().map_err(|_| Invalid::bad(format!("invalid MTU: {value:?}")))?;
+            mtu = u16::try_from(wanted).ok().filter(|wanted| *wanted <= MTU).ok_or_else(|| {
+                Invalid::bad(
+                    "a network's MTU is at most 1400: frames between hosts are encrypted; leave the \
+                     option out",
+                )
+            })?;
+            continue;
+        }
+        if option == ICC_OPTION {
+            trust = match value.to_ascii_lowercase().as_str() {
+                "true" => Trust::Open,
+                "false" => Trust::Published,
+                _ => {
+                    let text = format!("invalid value for {option}: {value:?}; say true or false");
+                    return Err(Invalid::bad(text));
+                }
+            };
+            continue;
+        }
+        if option == KeptAddresses::OPTION {
+            KeptAddresses::named(value).ok_or_else(|| {
+                let accepted = KeptAddresses::ACCEPTED;
+                Invalid::bad(format!("invalid value for {option}: {value:?}; say {accepted}"))
+            })?;
+            continue;
+        }
+        let given = GIVEN_OPTIONS.iter().find(|(name, _)| name == option);
+        match given {
+            Some((_, given)) if value.eq_ignore_ascii_case(given) => {}
+            Some((_, given)) => {
+                return Err(Invalid::bad(format!(
+                    "option {option} can only be {given}; leave it out"
+                )));
+            }
+            None => {
+                return Err(Invalid::bad(format!(
+                    "unknown network option \"{option}\"; there are {MTU_OPTION}, {ICC_OPTION} and {}",
+                    KeptAddresses::OPTION
+                )));
+            }
+        }
+    }
+    Ok((mtu, trust))
+}
+
+fn read_subnet(text: &str) -> Result<Subnet, Invalid> {
+    text.parse().map_err(|error| Invalid::bad(format!("invalid subnet: {error}")))
+}
+
+/// Nothing but the prefix: the rest of an address is the IPv4 address of the same container.
+/// The gateway may be given if it follows from the IPv4 `gateway`, as in the output of inspect.
+fn read_subnet6(config: IpamConfig, gateway: Option<Ipv4Addr>) -> Result<Subnet6, Invalid> {
+    let text = config.subnet.unwrap_or_default();
+    let subnet: Subnet6 =
+        text.parse().map_err(|error| Invalid::bad(format!("invalid subnet: {error}")))?;
+    let follows = |text: &String| gateway.is_some_and(|v4| text.parse() == Ok(subnet.of(v4)));
+    let other_gateway = said(config.gateway).filter(|text| !follows(text));
+    let reserved = config.auxiliary_addresses.unwrap_or_default();
+    if said(config.ip_range).or(other_gateway).is_some() || !reserved.is_empty() {
+        return Err(Invalid::bad(
+            "IPv6 addresses end with the IPv4 address of whoever has them, the gateway's too; name the subnet \
+             alone",
+        ));
+    }
+    Ok(subnet)
+}
+
+/// One of IPv4.
+pub fn read_address(text: &str) -> Result<Ipv4Addr, Invalid> {
+    text.parse().map_err(|_| Invalid::bad(format!("invalid IPv4 address: {text}")))
+}

@@ -1,0 +1,210 @@
+//! A volume as its client wants it: the body of `POST /volumes/create`, which `--mount` says in its own
+//! words.
+
+pub mod capacity;
+pub mod mounts;
+
+use super::{Invalid, name};
+use berth_model::volume::DEFAULT_STORE;
+use berth_model::{Bytes, Volume};
+use serde::Deserialize;
+use serde_json::Value;
+use std::collections::BTreeMap;
+
+/// What serves all volumes, in Docker's word.
+pub const DRIVER: &str = "local";
+/// Label of volumes that nobody named, as with the engine.
+pub const ANONYMOUS: &str = "com.docker.volume.anonymous";
+/// Label that gives a volume its size, also one that is there: no other request of the stock client changes a
+/// volume. It is not kept, for the next resize would make it untrue.
+pub const CAPACITY_LABEL: &str = "berth.capacity";
+
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct VolumeRequest {
+    pub name: Option<String>,
+    pub driver: Option<String>,
+    pub driver_opts: Option<BTreeMap<String, String>>,
+    pub labels: Option<BTreeMap<String, String>>,
+}
+
+/// The same, understood.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct VolumeWish {
+    /// `None` for one that nobody names.
+    pub name: Option<String>,
+    /// Label of the store, if it is given.
+    store: Option<String>,
+    /// Of a new one.
+    pub capacity: Option<Bytes>,
+    /// One that is there is to grow to `capacity`.
+    grows: bool,
+    /// As they were given.
+    pub options: BTreeMap<String, String>,
+    pub labels: BTreeMap<String, String>,
+}
+
+impl VolumeRequest {
+    /// Reads what `fields::check_volume_create` let through.
+    pub fn read(checked: Value) -> Result<Self, Invalid> {
+        serde_json::from_value(checked)
+            .map_err(|error| Invalid::bad(format!("invalid volume configuration: {error}")))
+    }
+
+    pub fn wish(self) -> Result<VolumeWish, Invalid> {
+        let name = self.name.filter(|name| !name.is_empty());
+        if let Some(name) = &name {
+            check_name(name)?;
+        }
+        check_driver(self.driver.as_deref())?;
+        let options = self.driver_opts.unwrap_or_default();
+        let (store, capacity) = read_options(&options)?;
+        let mut labels = self.labels.unwrap_or_default();
+        let labelled = labels.remove(CAPACITY_LABEL);
+        let labelled = labelled.map(|text| capacity::read(CAPACITY_LABEL, &text)).transpose()?;
+        if capacity.zip(labelled).is_some_and(|(one, other)| one != other) {
+            return Err(Invalid::bad(format!(
+                "the option Capacity and the label {CAPACITY_LABEL} name different sizes; give one of them"
+            )));
+        }
+        let (capacity, grows) = (labelled.or(capacity), labelled.is_some());
+        Ok(VolumeWish { name, store, capacity, grows, options, labels })
+    }
+}
+
+impl VolumeWish {
+    pub fn store(&self) -> &str {
+        self.store.as_deref().unwrap_or(DEFAULT_STORE)
+    }
+
+    /// The size that the label asks of a volume that is there, if it has another.
+    pub fn resizes(&self, volume: &Volume) -> Option<Bytes> {
+        self.capacity.filter(|size| self.grows && *size != volume.size)
+    }
+
+    /// Whether the options ask for another volume than this one. It may have grown since it was made with
+    /// the same.
+    pub fn contradicts(&self, volume: &Volume) -> bool {
+        let made_with = read_options(&volume.options).ok().and_then(|(_, capacity)| capacity);
+        let is_other = |size| !self.grows && size != volume.size && Some(size) != made_with;
+        self.store.as_ref().is_some_and(|store| *store != volume.store)
+            || self.capacity.is_some_and(is_other)
+    }
+}
+
+/// Store and capacity. Names of options are told apart without regard to case.
+fn read_options(
+    options: &BTreeMap<String, String>,
+) -> Result<(Option<String>, Option<Bytes>), Invalid> {
+    let (mut store, mut size) = (None, None);
+    for (option, value) in options {
+        match option.to_ascii_lowercase().as_str() {
+            "volumestore" => store = Some(value.clone()),
+            "capacity" => size = Some(capacity::read("Capacity", value)?),
+            _ => {
+                return Err(Invalid::bad(format!(
+                    "unknown volume option \"{option}\"; there are VolumeStore (label of a store) and \
+                     Capacity (such as 10GB)"
+                )));
+            }
+        }
+    }
+    Ok((store, size))
+}
+
+fn check_name(text: &str) -> Result<(), Invalid> {
+    // The slash before a container's name is none before a volume's.
+    if name::checked(text) == Ok(text) {
+        return Ok(());
+    }
+    Err(Invalid::bad(format!(
+        "\"{text}\" includes invalid characters for a local volume name, only \"[a-zA-Z0-9][a-zA-Z0-9_.-]\" \
+         are allowed"
+    )))
+}
+
+/// Drivers have no difference here: there is one.
+pub fn check_driver(driver: Option<&str>) -> Result<(), Invalid> {
+    match driver.unwrap_or_default() {
+        "" | DRIVER | "berth" => Ok(()),
+        other => Err(Invalid::NotFound(format!("plugin \"{other}\" not found"))),
+    }
+}
+
+#[cfg(test)]
+pub mod tests {
+    use super::*;
+    use berth_model::{
+        DatastoreId, EndpointId, Epoch, Meta, Timestamp, VolumeId, VolumePlace, VolumeState,
+    };
+    use serde_json::json;
+
+    pub fn volume(name: &str) -> Volume {
+        let datastore = DatastoreId::from_bytes([3; 16]);
+        Volume {
+            id: VolumeId::from_bytes([7; 16]),
+            name: name.to_owned(),
+            store: "fast".to_owned(),
+            place: VolumePlace::Disk { datastore, folder: "main".to_owned() },
+            size: Bytes::gib(20),
+            options: [("Capacity".to_owned(), "10GB".to_owned())].into(),
+            anonymous: false,
+            state: VolumeState::Ready,
+            epoch: Epoch(1),
+            snapshots: Vec::new(),
+            backups: BTreeMap::new(),
+            job: None,
+            meta: Meta {
+                endpoint: EndpointId::from_bytes([9; 16]),
+                created: 1,
+                modified: 1,
+                created_at: Timestamp(1_000),
+                labels: BTreeMap::new(),
+            },
+        }
+    }
+
+    fn wish(body: Value) -> Result<VolumeWish, Invalid> {
+        VolumeRequest::read(body)?.wish()
+    }
+
+    #[test]
+    fn options_are_read_whatever_their_case() {
+        let options = json!({"volumestore": "fast", "CAPACITY": "32"});
+        let wanted = wish(json!({"Name": "data", "DriverOpts": options})).unwrap();
+        assert_eq!((wanted.store(), wanted.capacity), ("fast", Some(Bytes::mib(32))));
+        assert_eq!(wanted.options["CAPACITY"], "32");
+        assert_eq!(wish(json!({"Driver": "berth"})).unwrap().store(), DEFAULT_STORE);
+    }
+
+    #[test]
+    fn what_is_not_understood_is_refused_by_name() {
+        let refused = |body| wish(body).unwrap_err().to_string();
+        assert_eq!(
+            refused(json!({"DriverOpts": {"size": "1"}})),
+            "unknown volume option \"size\"; there are VolumeStore (label of a store) and Capacity (such \
+             as 10GB)"
+        );
+        assert_eq!(refused(json!({"Driver": "nfs"})), "plugin \"nfs\" not found");
+        for name in ["a", "/ab", "a b", "-ab"] {
+            let text = refused(json!({"Name": name}));
+            assert!(text.starts_with(&format!("\"{name}\" includes invalid characters")), "{text}");
+        }
+    }
+
+    #[test]
+    fn who_asks_for_the_same_again_gets_it_however_it_has_grown() {
+        let contradicts = |options| {
+            wish(json!({"Name": "data", "DriverOpts": options}))
+                .unwrap()
+                .contradicts(&volume("data"))
+        };
+        for same in [json!({}), json!({"Capacity": "10GB"}), json!({"Capacity": "20GB"})] {
+            assert!(!contradicts(same.clone()), "{same}");
+        }
+        assert!(!contradicts(json!({"VolumeStore": "fast"})));
+        for other in [json!({"Capacity": "30GB"}), json!({"VolumeStore": "default"})] {
+            assert!(contradicts(other.clone()), "{other}");
+        }
+    }
+}

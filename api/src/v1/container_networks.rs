@@ -1,0 +1,363 @@
+//! Container networks of an endpoint: networks of the building on which its container VMs have addresses of
+//! their own.
+//!
+//! Promises: only operators make and remove them; a tenant's client sees and joins them. One that is there is
+//! never changed, for container VMs have its addresses.
+//!
+//! Does not: say which hosts reach what; their configurations do, see `networks`.
+
+use super::call::Call;
+use super::clusters::gone;
+use super::errors::{Kind, Problem};
+use super::operation::{Answer, Body, Content, Operation, Verb, handler, schema_of};
+use super::page::{Page, revision};
+use super::parameter::{LIST, Parameter, READ, WRITE, fields};
+use super::wish::{Wish, done, newest, reading, shown};
+use super::{Api, lookup, show};
+use crate::access::Need;
+use crate::translate::network;
+use actix_web::HttpResponse;
+use actix_web::http::StatusCode;
+use berth_model::command::{CommandBody, NewNetwork};
+use berth_model::network::{KeptAddresses, OUTER_MTU, Outer};
+use berth_model::view::{ContainerNetworkRequest, ContainerNetworkView, ListView, bounds};
+use berth_model::{Access, EndpointId, Network, NetworkId, Subnet, Trust};
+use berth_scheduler::Fleet;
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv4Addr};
+use std::str::FromStr;
+
+const ENDPOINT: Parameter =
+    Parameter::path("endpoint", bounds::NAME, "Name or id of an endpoint.", "default");
+const NAME: Parameter = Parameter::path("name", bounds::NAME, "By which clients join it.", "lan");
+const SPARE: Parameter =
+    Parameter::path("name", bounds::NAME, "By which clients join it.", "spare-lan");
+
+const ONE: Answer = Answer {
+    status: 200,
+    summary: "The network.",
+    content: &[Content::Json(schema_of::<ContainerNetworkView>)],
+    etag: true,
+};
+
+pub const OPERATIONS: &[Operation] = &[
+    Operation {
+        verb: Verb::Get,
+        path: "/v1/endpoints/{endpoint}/container-networks",
+        id: "listContainerNetworks",
+        needs: Need::Cell(Access::Viewer),
+        tag: "container-networks",
+        summary: "Container networks of an endpoint, page by page. They carry no labels.",
+        parameters: &[&[ENDPOINT], LIST, &[fields(schema_of::<ContainerNetworkView>)]],
+        body: None,
+        answers: &[Answer {
+            status: 200,
+            summary: "A page of networks.",
+            content: &[Content::Json(schema_of::<ListView<ContainerNetworkView>>)],
+            etag: true,
+        }],
+        problems: &[],
+        links: &[],
+        handler: handler!(list),
+    },
+    Operation {
+        verb: Verb::Get,
+        path: "/v1/endpoints/{endpoint}/container-networks/{name}",
+        id: "getContainerNetwork",
+        needs: Need::Cell(Access::Viewer),
+        tag: "container-networks",
+        summary: "A container network.",
+        parameters: &[&[ENDPOINT, NAME, fields(schema_of::<ContainerNetworkView>)], READ],
+        body: None,
+        answers: &[ONE],
+        problems: &[],
+        links: &[],
+        handler: handler!(get),
+    },
+    Operation {
+        verb: Verb::Put,
+        path: "/v1/endpoints/{endpoint}/container-networks/{name}",
+        id: "putContainerNetwork",
+        needs: Need::Cell(Access::Admin),
+        tag: "container-networks",
+        summary: "Lets an endpoint's container VMs join a network of the building. One that is there and \
+                  differs is deleted first.",
+        parameters: &[&[ENDPOINT, NAME], WRITE],
+        body: Some(Body {
+            schema: schema_of::<ContainerNetworkRequest>,
+            required: true,
+            example: r#"{"uplink": "front", "subnet": "10.7.0.0/24", "gateway": "10.7.0.1",
+                         "range": "10.7.0.128/25", "dns": ["10.7.0.53"]}"#,
+        }),
+        answers: &[ONE],
+        problems: &[
+            Kind::NameTaken,
+            Kind::Conflict,
+            Kind::Contradiction,
+            Kind::InUse,
+            Kind::NotSupported,
+            Kind::LowSpace,
+        ],
+        links: &[],
+        handler: handler!(put),
+    },
+    Operation {
+        verb: Verb::Delete,
+        path: "/v1/endpoints/{endpoint}/container-networks/{name}",
+        id: "deleteContainerNetwork",
+        needs: Need::Cell(Access::Admin),
+        tag: "container-networks",
+        summary: "Takes a container network away that no container VM is on.",
+        parameters: &[&[ENDPOINT, SPARE], WRITE],
+        body: None,
+        answers: &[Answer { status: 204, summary: "It is gone.", content: &[], etag: false }],
+        problems: &[Kind::InUse],
+        links: &[],
+        handler: handler!(delete),
+    },
+];
+
+async fn list(call: Call) -> Result<HttpResponse, Problem> {
+    let reading = reading(&call).await?;
+    let fleet = &reading.fleet;
+    let endpoint = lookup::endpoint(fleet, call.path("endpoint"))?;
+    let list = Page::read(&call, fleet)?.of(
+        fleet,
+        fleet.networks_of(endpoint.id).filter(|network| network.outer.is_some()),
+        |network| network.id.to_string(),
+        |network| &network.meta.labels,
+        |network| view(fleet, network),
+    );
+    Ok(shown(&call, &reading, &list.revision.0, &list))
+}
+
+async fn get(call: Call) -> Result<HttpResponse, Problem> {
+    let reading = reading(&call).await?;
+    let fleet = &reading.fleet;
+    let endpoint = lookup::endpoint(fleet, call.path("endpoint"))?;
+    let network = find(fleet, endpoint.id, call.path("name"))?;
+    // Who reaches it and is on it changes without it.
+    let etag = revision(fleet, fleet.index());
+    Ok(shown(&call, &reading, &etag.0, &view(fleet, network)))
+}
+
+async fn put(call: Call) -> Result<HttpResponse, Problem> {
+    let wish = Wish::read(&call);
+    let wanted: ContainerNetworkRequest = call.body()?;
+    let reading = reading(&call).await?;
+    let fleet = &reading.fleet;
+    let (endpoint, name) = (lookup::endpoint(fleet, call.path("endpoint"))?.id, call.path("name"));
+    let new = new_network(NetworkId::from_bytes(wish.derive("network id")), name, wanted)?;
+    if !fleet.knows_networks() {
+        let detail = "container networks need hosts that know them; some run an older release";
+        return Err(Problem::new(Kind::NotSupported, detail));
+    }
+    match fleet.network_named(endpoint, name) {
+        Some(held) => check_same(held, &new)?,
+        None => {
+            // Else it could take the addresses that `bridge` is to have.
+            make_default(&call.api, &wish, endpoint).await?;
+            let create = CommandBody::CreateNetwork(Box::new(new));
+            wish.submit(&call.api, endpoint, "create container network", create).await?;
+        }
+    }
+    let fleet = newest(&call.api);
+    let network = find(&fleet, endpoint, name).map_err(|_| gone("network"))?;
+    let etag = revision(&fleet, fleet.index());
+    Ok(done(StatusCode::OK, &etag.0, &view(&fleet, network)))
+}
+
+async fn delete(call: Call) -> Result<HttpResponse, Problem> {
+    let wish = Wish::read(&call);
+    let reading = reading(&call).await?;
+    let endpoint = lookup::endpoint(&reading.fleet, call.path("endpoint"))?;
+    let found = find(&reading.fleet, endpoint.id, call.path("name"));
+    let step = "remove container network";
+    let Some(network) = wish.left(&reading.fleet, step, found)? else {
+        return Ok(HttpResponse::NoContent().finish());
+    };
+    let remove = CommandBody::RemoveNetwork { id: network.id };
+    wish.submit(&call.api, EndpointId::SYSTEM, step, remove).await?;
+    Ok(HttpResponse::NoContent().finish())
+}
+
+/// Makes an endpoint's `bridge` if it is not there.
+pub async fn make_default(api: &Api, wish: &Wish, owner: EndpointId) -> Result<(), Problem> {
+    let new = network::default_network(owner);
+    if newest(api).network_named(owner, &new.name).is_some() {
+        return Ok(());
+    }
+    let create = CommandBody::CreateNetwork(Box::new(new));
+    match wish.submit(api, owner, "create default network", create).await {
+        // Somebody else was faster.
+        Err(problem) if problem.kind == Kind::NameTaken => Ok(()),
+        made => made.map(drop),
+    }
+}
+
+fn find<'a>(fleet: &'a Fleet, endpoint: EndpointId, name: &str) -> Result<&'a Network, Problem> {
+    let found = fleet.network_named(endpoint, name).filter(|network| network.outer.is_some());
+    found.ok_or_else(|| {
+        let owner = show::endpoint_name(fleet, endpoint);
+        Problem::not_found(format!("{owner} has no container network {name}"))
+    })
+}
+
+fn view(fleet: &Fleet, network: &Network) -> ContainerNetworkView {
+    let outer = network.outer.as_ref();
+    let uplink = outer.map(|outer| outer.uplink.clone()).unwrap_or_default();
+    let reaches = fleet.hosts().filter(|host| host.facts.supply.networks.contains(&uplink));
+    let users = fleet.network_users(network.id).count();
+    let dhcp = outer.is_some_and(|outer| outer.dhcp);
+    ContainerNetworkView {
+        name: network.name.clone(),
+        subnet: network.subnet.to_string(),
+        gateway: network.gateway.to_string(),
+        range: (!dhcp).then(|| network.range.to_string()),
+        dhcp,
+        dns: outer.into_iter().flat_map(|outer| &outer.dns).map(ToString::to_string).collect(),
+        trust: network.trust,
+        keep_addresses: (!dhcp).then(|| network.kept_addresses()),
+        hosts: reaches.map(|host| host.facts.name.clone()).collect(),
+        container_vms: u32::try_from(users).unwrap_or(u32::MAX),
+        uplink,
+    }
+}
+
+/// A network as a client wrote it. What lies in what is the fleet's to check.
+fn new_network(
+    id: NetworkId,
+    name: &str,
+    wanted: ContainerNetworkRequest,
+) -> Result<NewNetwork, Problem> {
+    if network::is_predefined(name) {
+        let detail = format!("every endpoint has a network {name}; choose another name");
+        return Err(Problem::new(Kind::Contradiction, detail));
+    }
+    if wanted.dhcp && wanted.range.is_some() {
+        let detail = "range: with dhcp a server there gives addresses; leave one of them out";
+        return Err(Problem::new(Kind::Contradiction, detail).at("range"));
+    }
+    if wanted.dhcp && wanted.dns.is_empty() {
+        let detail = "dns: name the network's name servers; the server there gives addresses alone";
+        return Err(Problem::new(Kind::Contradiction, detail).at("dns"));
+    }
+    if wanted.dhcp && wanted.keep_addresses.is_some() {
+        let detail =
+            "keep_addresses: with dhcp a server there says who keeps what; leave one of them out";
+        return Err(Problem::new(Kind::Contradiction, detail).at("keep_addresses"));
+    }
+    let kept = (!wanted.dhcp).then(|| wanted.keep_addresses.unwrap_or_default());
+    let option = kept.map(|kept| (KeptAddresses::OPTION.to_owned(), kept.name().to_owned()));
+    let range = wanted.range.map(|text| read::<Subnet>("range", &text)).transpose()?;
+    let subnet: Subnet = read("subnet", &wanted.subnet)?;
+    let dns = wanted.dns.iter().map(|text| read::<IpAddr>("dns", text));
+    let dns = dns.collect::<Result<Vec<_>, Problem>>()?;
+    Ok(NewNetwork {
+        id,
+        name: name.to_owned(),
+        subnet: Some(subnet),
+        gateway: Some(read("gateway", &wanted.gateway)?),
+        range,
+        reserved: name_servers(&subnet, &dns),
+        internal: false,
+        mtu: OUTER_MTU,
+        options: option.into_iter().collect(),
+        labels: BTreeMap::new(),
+        trust: wanted.trust.unwrap_or(Trust::Published),
+        subnet6: None,
+        outer: Some(Outer { uplink: wanted.uplink, dhcp: wanted.dhcp, dns }),
+    })
+}
+
+/// Those whose addresses no container VM may get.
+fn name_servers(subnet: &Subnet, dns: &[IpAddr]) -> BTreeMap<String, Ipv4Addr> {
+    let numbered = (1..).zip(dns).filter_map(|(number, address)| match address {
+        IpAddr::V4(address) => Some((number, *address)),
+        IpAddr::V6(_) => None,
+    });
+    let inside = numbered.filter(|(_, address)| subnet.contains(*address));
+    inside.map(|(number, address): (u32, _)| (format!("name-server-{number}"), address)).collect()
+}
+
+fn read<T: FromStr<Err: std::fmt::Display>>(member: &str, text: &str) -> Result<T, Problem> {
+    let wrong = |error| Problem::new(Kind::Contradiction, format!("{member}: {error}")).at(member);
+    text.parse::<T>().map_err(wrong)
+}
+
+/// Whether what is there is what is wanted.
+fn check_same(held: &Network, new: &NewNetwork) -> Result<(), Problem> {
+    if held.outer.is_none() {
+        let detail = format!("the endpoint has a network {} of its own", held.name);
+        return Err(Problem::new(Kind::NameTaken, detail));
+    }
+    let is_same = held.outer == new.outer
+        && held.trust == new.trust
+        && new
+            .options
+            .get(KeptAddresses::OPTION)
+            .is_none_or(|it| it == held.kept_addresses().name())
+        && Some(held.subnet) == new.subnet
+        && Some(held.gateway) == new.gateway
+        && held.range == new.range.unwrap_or(held.subnet);
+    if is_same {
+        return Ok(());
+    }
+    let detail = format!(
+        "container network {} is there and differs, and container VMs may have its addresses; delete it \
+         first",
+        held.name
+    );
+    Err(Problem::new(Kind::Conflict, detail))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn request() -> ContainerNetworkRequest {
+        ContainerNetworkRequest {
+            uplink: "lan".to_owned(),
+            subnet: "10.7.0.0/24".to_owned(),
+            gateway: "10.7.0.1".to_owned(),
+            ..ContainerNetworkRequest::default()
+        }
+    }
+
+    fn made(wanted: ContainerNetworkRequest) -> Result<NewNetwork, Problem> {
+        new_network(NetworkId::from_bytes([1; 32]), "lan", wanted)
+    }
+
+    #[test]
+    fn what_is_not_said_is_the_whole_subnet_and_published_ports() {
+        let new = made(request()).unwrap();
+        assert_eq!((new.range, new.trust, new.mtu), (None, Trust::Published, 1500));
+        let outer = Outer { uplink: "lan".to_owned(), dhcp: false, dns: Vec::new() };
+        assert_eq!(new.outer, Some(outer));
+    }
+
+    #[test]
+    fn nobody_gets_the_address_of_a_name_server() {
+        let dns = ["192.0.2.53", "10.7.0.53"].map(str::to_owned).into();
+        let new = made(ContainerNetworkRequest { dns, ..request() }).unwrap();
+        let kept = [("name-server-2".to_owned(), Ipv4Addr::new(10, 7, 0, 53))];
+        assert_eq!(new.reserved, BTreeMap::from(kept));
+    }
+
+    #[test]
+    fn what_cannot_be_is_refused_by_name() {
+        let range = || Some("10.7.0.128/25".to_owned());
+        assert!(made(ContainerNetworkRequest { range: range(), ..request() }).is_ok());
+        let bits = ContainerNetworkRequest { subnet: "10.7.0.1/24".to_owned(), ..request() };
+        let both = ContainerNetworkRequest { range: range(), dhcp: true, ..request() };
+        let nameless = ContainerNetworkRequest { dhcp: true, ..request() };
+        for (wanted, at) in [(bits, "subnet"), (both, "range"), (nameless, "dns")] {
+            let problem = made(wanted).unwrap_err();
+            assert_eq!((problem.kind, problem.at.as_deref()), (Kind::Contradiction, Some(at)));
+        }
+        for name in ["bridge", "none", "host"] {
+            let refused = new_network(NetworkId::from_bytes([1; 32]), name, request());
+            assert_eq!(refused.unwrap_err().kind, Kind::Contradiction);
+        }
+    }
+}

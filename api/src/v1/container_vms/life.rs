@@ -1,0 +1,233 @@
+//! Until what was asked of a container VM is so, or cannot be, or the client's time is up.
+
+use crate::bringing::Bringing;
+use crate::outcome::{self, Created, Started};
+use crate::v1::Api;
+use crate::v1::errors::{Kind, Problem};
+use crate::v1::wish::{Wish, newest};
+use actix_web::http::StatusCode;
+use berth_model::command::{CommandBody, Condition};
+use berth_model::{ContainerId, EndpointId, Explanation, Filter};
+use berth_scheduler::Fleet;
+use std::time::Duration;
+
+/// How long the planner may take to choose a datastore.
+const PLACE_DEADLINE: Duration = Duration::from_secs(30);
+/// Steps of a request that undo what others of its steps did.
+const TAKE_BACK: &str = "take back";
+const REMOVE: &str = "remove";
+
+/// Whether it is so by now.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Reached {
+    Yes,
+    NotYet,
+}
+
+impl Reached {
+    pub fn status(self) -> StatusCode {
+        match self {
+            Reached::Yes => StatusCode::OK,
+            Reached::NotYet => StatusCode::ACCEPTED,
+        }
+    }
+}
+
+/// A refusal by quota is told as one.
+pub fn refused(fleet: &Fleet, explanation: &Explanation) -> Problem {
+    let mut problem = Problem::no_room(fleet, explanation);
+    let by_quota = explanation.refused.get(&Filter::Quota).copied().unwrap_or(0);
+    if by_quota > 0 && by_quota == explanation.considered {
+        problem.kind = Kind::QuotaExceeded;
+    }
+    problem
+}
+
+/// What a client hears of a refusal once what it left was to be undone. As long as that may be there, the
+/// planner goes on trying, and what was refused may come true later.
+fn told(refusal: Problem, undone: Result<(), Problem>) -> Problem {
+    match undone {
+        Ok(()) => refusal,
+        // There is nothing left to undo.
+        Err(failed) if matches!(failed.kind, Kind::NotFound | Kind::Conflict) => refusal,
+        Err(failed) => {
+            tracing::warn!(%refusal, %failed, "what was refused could not be taken back");
+            let detail = format!(
+                "it was refused ({refusal}), but whether that was taken back is not known, and it may \
+                 yet be done; ask again with the same idempotency key"
+            );
+            Problem { kind: Kind::Unconfirmed, detail, ..refusal }
+        }
+    }
+}
+
+/// Waits until a datastore is chosen. What has no place is removed again, and told why.
+pub async fn placed(
+    api: &Api,
+    wish: &Wish,
+    owner: EndpointId,
+    id: ContainerId,
+    index: u64,
+) -> Result<(), Problem> {
+    let mut fleets = api.scheduler.watch();
+    let question = |fleet: &Fleet| outcome::created(fleet, id);
+    let settled = outcome::settled(&mut fleets, index, question);
+    let problem = match tokio::time::timeout(PLACE_DEADLINE, settled).await {
+        Ok(Ok(Created::Placed)) => return Ok(()),
+        Ok(Ok(Created::Removed)) => {
+            let detail = match wish.has_done(&newest(api), REMOVE) {
+                true => "it could not be had and was removed; ask under another key to hear why",
+                false => "it was removed while it was created",
+            };
+            return Err(Problem::new(Kind::Conflict, detail));
+        }
+        Ok(Ok(Created::Refused(explanation))) => refused(&newest(api), &explanation),
+        Ok(Err(ending)) => ending.into(),
+        Err(_) => Problem::new(Kind::TimedOut, "no datastore was chosen in time; try again"),
+    };
+    Err(told(problem, unmake(api, wish, owner, id).await))
+}
+
+/// Starts what was just made. What is refused or fails is removed again: a client that heard no
+/// has nothing to clean up, and its name is free.
+pub async fn run_new(
+    api: &Api,
+    wish: &Wish,
+    owner: EndpointId,
+    id: ContainerId,
+    wait: Option<Duration>,
+) -> Result<Reached, Problem> {
+    let refused = [Kind::NoRoom, Kind::QuotaExceeded, Kind::StartFailed];
+    match run(api, wish, owner, id, None, wait).await {
+        Err(problem) if refused.contains(&problem.kind) => {
+            Err(told(problem, unmake(api, wish, owner, id).await))
+        }
+        ran => ran,
+    }
+}
+
+async fn unmake(api: &Api, wish: &Wish, owner: EndpointId, id: ContainerId) -> Result<(), Problem> {
+    let remove = CommandBody::RemoveContainer { id, force: true };
+    wish.submit(api, owner, REMOVE, remove).await.map(drop)
+}
+
+/// Starts it; with `wait`, until it runs or cannot.
+pub async fn run(
+    api: &Api,
+    wish: &Wish,
+    owner: EndpointId,
+    id: ContainerId,
+    condition: Option<Condition>,
+    wait: Option<Duration>,
+) -> Result<Reached, Problem> {
+    let fleet = newest(api);
+    let vm = fleet.container(id);
+    if let Some((vm, delta)) = vm.and_then(|vm| Some((vm, vm.datastore?)))
+        && let Some(image) = fleet.image(vm.endpoint(), vm.spec.image)
+    {
+        let streams = api.nodes();
+        let (scheduler, principal) = (&api.scheduler, &wish.principal);
+        let bringing = Bringing { scheduler, streams: &streams, principal };
+        bringing.before_start(&fleet, image, delta).await;
+    }
+    // Of a start that this very request has asked for before, the run may be over.
+    let before = vm.filter(|_| !wish.has_done(&fleet, "start")).map(|vm| vm.epoch);
+    let start = CommandBody::StartContainer { id };
+    let index = wish.submit_if(api, owner, "start", condition, start).await?.revision.index;
+    let Some(wait) = wait else { return Ok(Reached::NotYet) };
+    let mut fleets = api.scheduler.watch();
+    // What this very request has taken back before shows no trace of it.
+    let question = |fleet: &Fleet| match wish.has_done(fleet, TAKE_BACK) {
+        true => Some(Started::TakenBack),
+        false => outcome::started(fleet, id, index, before),
+    };
+    let settled = outcome::settled(&mut fleets, index, question);
+    match tokio::time::timeout(wait, settled).await {
+        Ok(Ok(Started::Ran)) => Ok(Reached::Yes),
+        Ok(Ok(Started::Refused(explanation))) => {
+            let problem = refused(&newest(api), &explanation);
+            // Its client hears no; it must not start by itself later.
+            let stop = CommandBody::StopContainer { id, order: None };
+            let stopped = wish.submit(api, owner, TAKE_BACK, stop).await;
+            Err(told(problem, stopped.map(drop)))
+        }
+        Ok(Ok(Started::TakenBack)) if wish.has_done(&newest(api), TAKE_BACK) => Err(Problem::new(
+            Kind::NoRoom,
+            "no host had room for it when this was asked first; ask under another key to try anew",
+        )),
+        Ok(Ok(Started::Failed(exit))) => Err(Problem::new(
+            Kind::StartFailed,
+            format!("it ended with {} before it ran: {}", exit.code, exit.error),
+        )),
+        Ok(Ok(Started::TakenBack)) => {
+            Err(Problem::new(Kind::Conflict, "it was stopped before it started"))
+        }
+        Ok(Ok(Started::Removed)) => {
+            Err(Problem::new(Kind::Conflict, "it was removed before it started"))
+        }
+        Ok(Err(ending)) => Err(ending.into()),
+        Err(_) => Ok(Reached::NotYet),
+    }
+}
+
+pub async fn await_stop(
+    api: &Api,
+    id: ContainerId,
+    index: u64,
+    wait: Option<Duration>,
+) -> Result<Reached, Problem> {
+    let Some(wait) = wait else { return Ok(Reached::NotYet) };
+    until(api, index, wait, |fleet| outcome::stopped(fleet, id)).await
+}
+
+pub async fn await_removal(
+    api: &Api,
+    id: ContainerId,
+    index: u64,
+    wait: Duration,
+) -> Result<Reached, Problem> {
+    until(api, index, wait, |fleet| fleet.container(id).is_none().then_some(())).await
+}
+
+async fn until(
+    api: &Api,
+    index: u64,
+    wait: Duration,
+    question: impl FnMut(&Fleet) -> Option<()>,
+) -> Result<Reached, Problem> {
+    let mut fleets = api.scheduler.watch();
+    match tokio::time::timeout(wait, outcome::settled(&mut fleets, index, question)).await {
+        Ok(Ok(())) => Ok(Reached::Yes),
+        Ok(Err(ending)) => Err(ending.into()),
+        Err(_) => Ok(Reached::NotYet),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use berth_model::Rejection;
+    use berth_scheduler::SubmitError;
+
+    #[test]
+    fn a_refusal_that_may_yet_come_true_is_none() {
+        let refusal = || Problem::new(Kind::NoRoom, "no host has room");
+        assert_eq!(told(refusal(), Ok(())), refusal());
+        let id = ContainerId::from_bytes([1; 32]);
+        for rejection in [Rejection::NoSuchContainer(id), Rejection::BeingRemoved(id)] {
+            assert_eq!(told(refusal(), Err(rejection.into())), refusal());
+        }
+        for error in [
+            SubmitError::NoLeader,
+            SubmitError::Unknown,
+            SubmitError::Full,
+            SubmitError::Stopped,
+            SubmitError::Rejected(Rejection::DeadlinePassed),
+            SubmitError::Rejected(Rejection::TokenEnded),
+        ] {
+            let problem = told(refusal(), Err(error.into()));
+            assert_eq!(problem.kind, Kind::Unconfirmed);
+            assert!(problem.detail.contains("no host has room"), "{problem}");
+        }
+    }
+}

@@ -1,0 +1,192 @@
+//! Events of a fleet after an index: filtered, shown, and kept together by revision.
+
+use super::id_of;
+use crate::v1::errors::{Kind, Problem};
+use crate::v1::page::revision;
+use crate::v1::show;
+use berth_model::view::{EventView, RevisionView};
+use berth_model::{EndpointId, Event, Subject, What};
+use berth_scheduler::Fleet;
+
+/// What a client asks for.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Filter {
+    pub owner: Option<EndpointId>,
+    pub kind: Option<&'static str>,
+}
+
+impl Filter {
+    fn wants(&self, event: &Event) -> bool {
+        self.owner.is_none_or(|owner| owner == event.endpoint)
+            && self.kind.is_none_or(|kind| kind == event.subject.kind())
+    }
+}
+
+const COMPACTED: &str = "not everything after that revision is kept any more";
+
+pub fn gone(why: &str) -> Problem {
+    Problem::new(Kind::Gone, format!("{why}; list the objects anew and watch from there"))
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Page {
+    pub events: Vec<EventView>,
+    /// Everything up to this index has been looked at.
+    pub after: u64,
+    pub more: bool,
+}
+
+/// The first events after `after`: whole revisions, so that a page may be a little longer than
+/// `limit`.
+pub fn page(fleet: &Fleet, after: u64, limit: usize, filter: &Filter) -> Result<Page, Problem> {
+    let events = fleet.events_after(after).map_err(|_| gone(COMPACTED))?;
+    let mut page = Page { events: Vec::new(), after: fleet.index().max(after), more: false };
+    let mut last = after;
+    for event in events.filter(|event| filter.wants(event)) {
+        if page.events.len() >= limit && event.index != last {
+            page.after = last;
+            page.more = true;
+            break;
+        }
+        last = event.index;
+        page.events.push(shown(fleet, event));
+    }
+    Ok(page)
+}
+
+/// The next revisions after `after`, `most` at most, with their indexes.
+pub fn revisions(
+    fleet: &Fleet,
+    after: u64,
+    most: usize,
+    filter: &Filter,
+) -> Result<Vec<(u64, RevisionView)>, Problem> {
+    let events = fleet.events_after(after).map_err(|_| gone(COMPACTED))?;
+    let mut revisions: Vec<(u64, RevisionView)> = Vec::new();
+    for event in events.filter(|event| filter.wants(event)) {
+        match revisions.last_mut() {
+            Some((index, view)) if *index == event.index => view.events.push(shown(fleet, event)),
+            Some(_) | None => {
+                if revisions.len() == most {
+                    break;
+                }
+                let events = vec![shown(fleet, event)];
+                let view = RevisionView { revision: revision(fleet, event.index), events };
+                revisions.push((event.index, view));
+            }
+        }
+    }
+    Ok(revisions)
+}
+
+fn shown(fleet: &Fleet, event: &Event) -> EventView {
+    let (what, phase) = match event.what {
+        What::Created => ("created", None),
+        What::Changed => ("changed", None),
+        What::Removed => ("removed", None),
+        What::State(state) => ("state", show::state_name(state)),
+        What::Refused => ("refused", None),
+        What::Displaced => ("displaced", None),
+        What::Expired => ("expired", None),
+        What::HostConnected => ("connected", None),
+        What::HostSilent => ("silent", None),
+        What::MaintenanceBegan => ("maintenance-began", None),
+        What::MaintenanceEnded => ("maintenance-ended", None),
+        What::HostFound(finding) => ("host-found", Some(finding.name().to_owned())),
+        What::HostFenced => ("host-fenced", None),
+        What::Lost => ("lost", None),
+        What::DeltaReplaced => ("delta-replaced", None),
+        What::BrakeEngaged => ("brake-engaged", None),
+        What::BrakeReleased => ("brake-released", None),
+        What::MigrationBegan => ("migration-began", None),
+        What::Migrated => ("migrated", None),
+        What::MigrationFailed => ("migration-failed", None),
+        What::DrainBegan => ("drain-began", None),
+    };
+    EventView {
+        revision: revision(fleet, event.index),
+        at_ms: event.at.0,
+        endpoint: show::endpoint_name(fleet, event.endpoint),
+        kind: event.subject.kind().to_owned(),
+        id: id_of(&event.subject),
+        name: name(fleet, &event.subject),
+        what: what.to_owned(),
+        phase,
+    }
+}
+
+fn name(fleet: &Fleet, subject: &Subject) -> Option<String> {
+    match subject {
+        Subject::Cluster(id) => fleet.cluster(*id).map(|cluster| cluster.name.clone()),
+        Subject::Host(id) => fleet.host(*id).map(|host| host.facts.name.clone()),
+        Subject::Datastore(id) => fleet.datastore(*id).map(|datastore| datastore.name.clone()),
+        Subject::Endpoint(id) => fleet.endpoint(*id).map(|endpoint| endpoint.name.clone()),
+        Subject::ContainerVm(id) => fleet.container(*id).map(|vm| vm.name.clone()),
+        Subject::Rule(id) => fleet.rule(*id).map(|rule| rule.name.clone()),
+        Subject::Volume(id) => fleet.volume(*id).map(|volume| volume.name.clone()),
+        Subject::Image(_) | Subject::Reservation(_) => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use berth_model::command::{Bootstrap, Command, CommandBody, Principal};
+    use berth_model::{CellId, Quota, RequestId, Timestamp};
+
+    /// One in which so much happened that the first of it is forgotten.
+    fn old_fleet() -> Fleet {
+        let id = EndpointId::from_bytes([1; 16]);
+        let bootstrap = Bootstrap {
+            cell: CellId::from_bytes([2; 16]),
+            clusters: Vec::new(),
+            endpoints: vec![(id, "default".to_owned(), Default::default())],
+        };
+        let mut fleet = Fleet::default();
+        let mut apply = |body| {
+            let command = Command {
+                principal: Principal::Local,
+                endpoint: EndpointId::SYSTEM,
+                request: RequestId::from_bytes([3; 16]),
+                traceparent: None,
+                key: None,
+                deadline: None,
+                condition: None,
+                body,
+            };
+            let index = fleet.index() + 1;
+            fleet.apply(index, Timestamp(index), command).unwrap();
+            fleet.events_after(0).is_err()
+        };
+        apply(CommandBody::Bootstrap(bootstrap));
+        let configure = |containers| {
+            let (defaults, containers) = (Default::default(), Some(containers));
+            let quota = Quota { containers, ..Quota::default() };
+            apply(CommandBody::ConfigureEndpoint { id, defaults, quota })
+        };
+        assert!((0..100_000).any(configure), "events are kept for ever");
+        fleet
+    }
+
+    #[test]
+    fn what_is_not_kept_any_more_is_a_problem_and_no_shorter_list() {
+        let (fleet, filter) = (old_fleet(), Filter::default());
+        let oldest = fleet.events_after(0).err().unwrap().oldest;
+        // Nor is it hidden by a filter that would have left it out.
+        let hosts = Filter { kind: Some("host"), ..filter };
+        for filter in [filter, hosts] {
+            let refused = [
+                page(&fleet, oldest - 1, 1, &filter).unwrap_err(),
+                revisions(&fleet, oldest - 1, 1, &filter).unwrap_err(),
+            ];
+            for problem in refused.map(|problem| problem.view()) {
+                assert_eq!((problem.status, problem.code.as_str()), (410, "gone"));
+                assert!(problem.detail.contains("list the objects anew"), "{}", problem.detail);
+            }
+        }
+        let page = page(&fleet, oldest, 1, &filter).unwrap();
+        assert_eq!((page.after, page.more), (oldest + 1, true));
+        let revisions = revisions(&fleet, oldest, 1, &filter).unwrap();
+        assert_eq!(revisions[0].0, oldest + 1);
+    }
+}

@@ -1,0 +1,247 @@
+//! How a new machine becomes one of the cell's: it fetches the authority, which its token pins, and
+//! sends the key that it made for itself to be certified.
+//!
+//! Promises: a certificate is for exactly one process, which the token names or which is drawn here;
+//! none is answered before its use of the token is in the log. The machine's key never leaves it.
+//! An admin may also have a key certified for anybody, and a process renews its own certificate.
+//! Does not: keep the authority's key in memory; it is read for each that joins, so that a rotation
+//! is heeded at once.
+
+use super::call::Call;
+use super::errors::{Kind, Problem};
+use super::middleware::ShownCertificate;
+use super::operation::{Answer, Body, Content, Operation, Verb, handler, schema_of};
+use super::wish::{Wish, reading};
+use super::{own, revocations};
+use crate::access::{Denied, Need};
+use crate::clock;
+use actix_web::{HttpResponse, web};
+use berth_model::auth::token::Joiner;
+use berth_model::command::{CommandBody, Principal};
+use berth_model::view::{CertificateRequest, CertificateView, JoinRequest, JoinedView};
+use berth_model::{Access, Credential, EndpointId, Grant, HostId, Token};
+use berth_scheduler::Fleet;
+use berth_wire::pki::{Authority, PkiError};
+use berth_wire::tls::{Identity, Role};
+use std::path::PathBuf;
+
+pub const OPERATIONS: &[Operation] = &[
+    Operation {
+        verb: Verb::Get,
+        path: "/v1/authority",
+        id: "getAuthority",
+        needs: Need::Nothing,
+        tag: "join",
+        summary: "Certificates of the cell's authorities, in PEM. Whoever has no other way to know \
+                  them holds them against the digest in a join token.",
+        parameters: &[],
+        body: None,
+        answers: &[Answer {
+            status: 200,
+            summary: "One certificate; two during a rotation.",
+            content: &[Content::Text("text/plain")],
+            etag: false,
+        }],
+        problems: &[],
+        links: &[],
+        handler: handler!(authority),
+    },
+    Operation {
+        verb: Verb::Post,
+        path: "/v1/join",
+        id: "join",
+        // The token in the body is what it takes.
+        needs: Need::Nothing,
+        tag: "join",
+        summary: "Certifies the key of a new machine, for a token to join with.",
+        parameters: &[],
+        body: Some(Body {
+            schema: schema_of::<JoinRequest>,
+            required: true,
+            example: include_str!("join_example.json"),
+        }),
+        answers: &[Answer {
+            status: 200,
+            summary: "Who the machine is now, and its certificate.",
+            content: &[Content::Json(schema_of::<JoinedView>)],
+            etag: false,
+        }],
+        problems: &[
+            Kind::Unauthenticated,
+            Kind::NotFound,
+            Kind::Contradiction,
+            Kind::NotSupported,
+            Kind::Unconfirmed,
+        ],
+        links: &[],
+        handler: handler!(join),
+    },
+    Operation {
+        verb: Verb::Post,
+        path: "/v1/certificates",
+        id: "issueCertificate",
+        needs: Need::Cell(Access::Admin),
+        tag: "join",
+        summary: "Certifies a key. A caller that names its own certificate's holder gets a renewal, \
+                  with the same names and lifetime; nodes and schedulers may ask for that alone.",
+        parameters: &[],
+        body: Some(Body {
+            schema: schema_of::<CertificateRequest>,
+            required: true,
+            example: include_str!("certificate_example.json"),
+        }),
+        answers: &[Answer {
+            status: 200,
+            summary: "The certificate.",
+            content: &[Content::Json(schema_of::<CertificateView>)],
+            etag: false,
+        }],
+        problems: &[Kind::NotFound, Kind::Contradiction, Kind::NotSupported],
+        links: &[],
+        handler: handler!(issue),
+    },
+];
+
+async fn authority(call: Call) -> Result<HttpResponse, Problem> {
+    let pem = call.api.tls.authorities_pem().to_owned();
+    Ok(HttpResponse::Ok().content_type("text/plain; charset=utf-8").body(pem))
+}
+
+async fn join(call: Call) -> Result<HttpResponse, Problem> {
+    let wanted: JoinRequest = call.body()?;
+    let reading = reading(&call).await?;
+    let (token, process) = shown(&reading.fleet, &wanted.token)?;
+    let id = token.id;
+    let directory = authority_directory(&call)?;
+    let identity = identity(call.api.tls.identity().cell.clone(), process);
+    // What curl and Prometheus check: the address that it is seen under, and no name of its choice.
+    let address = call.request.peer_addr().map(|peer| peer.ip().to_string());
+    let names: Vec<String> = address.into_iter().collect();
+    let request = wanted.signing_request;
+    let signed = web::block(move || certified(directory, identity, &names, &request)).await;
+    let mut view = signed.map_err(ending)??;
+    let schedulers = reading.fleet.schedulers().map(|known| known.addresses).unwrap_or_default();
+    view.schedulers = schedulers.iter().map(|(id, at)| (id.to_string(), at.to_string())).collect();
+    view.clusters = reading.fleet.clusters().map(|cluster| cluster.name.clone()).collect();
+    let mut wish = Wish::read(&call);
+    wish.principal = Principal::Token(id);
+    let spend = CommandBody::SpendToken { id };
+    wish.submit(&call.api, EndpointId::SYSTEM, "spend token", spend).await?;
+    tracing::info!(token = %id, identity = view.identity, "a machine joined the cell");
+    Ok(HttpResponse::Ok().json(view))
+}
+
+async fn issue(call: Call) -> Result<HttpResponse, Problem> {
+    let CertificateRequest { role, id, signing_request } = call.body()?;
+    let cell = call.api.tls.identity().cell.clone();
+    let identity = Identity::new(cell, revocations::certified(role), id);
+    let is_own = own::require(&call, identity.role, &identity.id)?;
+    let earlier = call.request.conn_data::<ShownCertificate>().filter(|_| is_own).cloned();
+    // Not as of an older state, in which the caller may not have been revoked yet.
+    let fleet = reading(&call).await?.fleet;
+    if !call.caller.is_known_still(&fleet) {
+        return Err(Denied::Revoked.into());
+    }
+    revocations::check(role, &identity.id, &fleet)?;
+    let directory = authority_directory(&call)?;
+    tracing::info!(%identity, is_renewal = is_own, "a certificate is asked for");
+    let trusted = call.api.tls.authorities_pem().to_owned();
+    let sign = move || {
+        let authority = Authority::load(&directory).map_err(unusable)?;
+        // Or a holder of a leaked key would get a certificate that outlasts the rotation.
+        if is_rotating(&trusted, authority.certificate_pem()) {
+            let detail =
+                "the authority is being rotated; use `berth ca issue` until that is finished";
+            return Err(Problem::new(Kind::NotSupported, detail));
+        }
+        let signed = match earlier {
+            Some(earlier) => authority.renew(&earlier.0.into(), &signing_request),
+            None => authority.sign(&identity, &[], &signing_request),
+        };
+        signed.map_err(refused)
+    };
+    let certificate = web::block(sign).await.map_err(ending)??;
+    Ok(HttpResponse::Ok().json(CertificateView { certificate }))
+}
+
+/// Whether this scheduler accepts callers of another authority than the one that signs.
+fn is_rotating(trusted_pem: &str, stored_pem: &str) -> bool {
+    trusted_pem.trim() != stored_pem.trim() || stored_pem.matches("BEGIN CERTIFICATE").count() > 1
+}
+
+fn authority_directory(call: &Call) -> Result<PathBuf, Problem> {
+    let detail =
+        "this scheduler holds no authority; ask one that has `join.authority` in its configuration";
+    call.api.authority.clone().ok_or_else(|| Problem::new(Kind::NotSupported, detail))
+}
+
+fn ending(_: actix_web::error::BlockingError) -> Problem {
+    Problem::new(Kind::Ending, "this scheduler is shutting down")
+}
+
+/// The token, if it is one to join with.
+fn shown<'a>(fleet: &'a Fleet, text: &str) -> Result<(&'a Token, Joiner), Problem> {
+    let credential: Credential = text.parse().map_err(|_| Denied::UnknownToken)?;
+    let token = fleet.token_shown(&credential, clock::now()).ok_or(Denied::UnknownToken)?;
+    match token.grant {
+        Grant::Join { process, .. } => Ok((token, process)),
+        Grant::Api(_) => Err(Denied::UnknownToken.into()),
+    }
+}
+
+fn identity(cell: String, process: Joiner) -> Identity {
+    match process {
+        Joiner::NewHost => {
+            Identity::new(cell, Role::Node, HostId::random(&mut rand::rng()).to_string())
+        }
+        Joiner::Host(host) => Identity::new(cell, Role::Node, host.to_string()),
+        Joiner::Replica(number) => Identity::new(cell, Role::Scheduler, number.to_string()),
+    }
+}
+
+fn certified(
+    directory: PathBuf,
+    identity: Identity,
+    names: &[String],
+    request: &str,
+) -> Result<JoinedView, Problem> {
+    let authority = Authority::load(&directory).map_err(unusable)?;
+    let names: Vec<&str> = names.iter().map(String::as_str).collect();
+    let certificate = authority.sign(&identity, &names, request).map_err(refused)?;
+    Ok(JoinedView {
+        identity: identity.to_string(),
+        certificate,
+        authorities: authority.certificate_pem().to_owned(),
+        schedulers: Default::default(),
+        clusters: Vec::new(),
+    })
+}
+
+/// A request that cannot be signed is its sender's trouble.
+fn refused(error: PkiError) -> Problem {
+    if !matches!(error, PkiError::Certificate(_)) {
+        return unusable(error);
+    }
+    let detail = "signing_request: it is no request that its own key has signed";
+    Problem::new(Kind::Contradiction, detail).at("signing_request")
+}
+
+/// Told to the operator, in the log; to the client it is this scheduler's own trouble.
+fn unusable(error: PkiError) -> Problem {
+    tracing::error!(error = &error as &dyn std::error::Error, "the authority cannot be used");
+    Problem::new(Kind::Internal, "the authority of this scheduler cannot be used; see its log")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_rotation_lasts_until_the_scheduler_trusts_the_new_authority_alone() {
+        let [old, new] = ["old", "new"].map(|it| format!("-----BEGIN CERTIFICATE-----\n{it}\n"));
+        let both = format!("{new}{old}");
+        let steps = [(&old, &old), (&old, &both), (&both, &both), (&both, &new), (&new, &new)];
+        let rotating = steps.map(|(trusted, stored)| is_rotating(trusted, stored));
+        assert_eq!(rotating, [false, true, true, true, false]);
+    }
+}

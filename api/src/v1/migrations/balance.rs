@@ -1,0 +1,98 @@
+//! What should move in a cluster, and the beginning of that at an operator's word.
+//!
+//! Promises: proposals begin in their order, up to the first that cannot yet. Does not: wait for them, or keep the
+//! rest; who wants more asks again, and is advised anew.
+
+use super::begun;
+use crate::access::Need;
+use crate::v1::call::Call;
+use crate::v1::clusters::gone;
+use crate::v1::errors::{Kind, Problem};
+use crate::v1::operation::{Answer, Content, Operation, Verb, handler, schema_of};
+use crate::v1::parameter::{Parameter, WRITE};
+use crate::v1::wish::{Wish, newest, reading};
+use crate::v1::{lookup, show};
+use actix_web::HttpResponse;
+use berth_model::view::{AdviceView, bounds};
+use berth_model::{Access, ClusterId, EndpointId};
+use berth_scheduler_core::mobility::Advice;
+
+const NAME: Parameter =
+    Parameter::path("cluster", bounds::NAME, "Name or id of a cluster.", "main");
+
+const ADVICE: Answer = Answer {
+    status: 200,
+    summary: "The moves, each with its reason, and what they would come to.",
+    content: &[Content::Json(schema_of::<AdviceView>)],
+    etag: false,
+};
+
+pub const OPERATIONS: &[Operation] = &[
+    Operation {
+        verb: Verb::Get,
+        path: "/v1/clusters/{cluster}/balance",
+        id: "getAdvice",
+        needs: Need::Cell(Access::Viewer),
+        tag: "migrations",
+        summary: "What should move in a cluster, and which hosts could be switched off.",
+        parameters: &[&[NAME]],
+        body: None,
+        answers: &[ADVICE],
+        problems: &[Kind::Conflict],
+        links: &[],
+        handler: handler!(get),
+    },
+    Operation {
+        verb: Verb::Post,
+        path: "/v1/clusters/{cluster}/balance",
+        id: "balanceCluster",
+        needs: Need::Cell(Access::Operator),
+        tag: "migrations",
+        summary: "Begins as much of that as the cluster's limits allow now.",
+        parameters: &[&[NAME], WRITE],
+        body: None,
+        answers: &[ADVICE],
+        problems: &[Kind::Conflict, Kind::LowSpace],
+        links: &[],
+        handler: handler!(apply),
+    },
+];
+
+async fn get(call: Call) -> Result<HttpResponse, Problem> {
+    let (cluster, advice) = advise(&call).await?;
+    Ok(HttpResponse::Ok().json(show::advice(&newest(&call.api), cluster, &advice)))
+}
+
+async fn apply(call: Call) -> Result<HttpResponse, Problem> {
+    let wish = Wish::read(&call);
+    let (cluster, advice) = advise(&call).await?;
+    let fleet = newest(&call.api);
+    if advice.goal != fleet.availability_policy(cluster).balancing.goal {
+        let detail = "the cluster is balanced by use, and this scheduler has no measurements; ask \
+                      the one that leads, once it has led for a while";
+        return Err(Problem::new(Kind::Conflict, detail));
+    }
+    let mut view = show::advice(&fleet, cluster, &advice);
+    let step = |position: usize| format!("proposal {position}");
+    if wish.has_done(&fleet, &step(0)) {
+        return Ok(HttpResponse::Ok().json(view));
+    }
+    for (position, (one, shown)) in advice.proposals.iter().zip(&mut view.proposals).enumerate() {
+        match wish.submit(&call.api, EndpointId::SYSTEM, &step(position), one.command()).await {
+            Ok(accepted) => shown.begun = begun(&accepted),
+            // The cell's trouble is no reason of this proposal's.
+            Err(problem) if problem.kind.status() >= Kind::TooMany.status() => return Err(problem),
+            Err(problem) => {
+                shown.refused = Some(problem.detail);
+                break;
+            }
+        }
+    }
+    Ok(HttpResponse::Ok().json(view))
+}
+
+async fn advise(call: &Call) -> Result<(ClusterId, Advice), Problem> {
+    let cluster = lookup::cluster(&reading(call).await?.fleet, call.path("cluster"))?.id;
+    let _turn = call.api.turn().await?;
+    Ok((cluster, call.api.scheduler.advice(cluster).await?.ok_or_else(|| gone("cluster"))?))
+}

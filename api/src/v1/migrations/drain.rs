@@ -1,0 +1,115 @@
+//! Hosts that are to be empty: for a maintenance, or because they are about to be switched off.
+//!
+//! Does not: wait, nor end a drain; that ends with the host's maintenance.
+
+use crate::access::Need;
+use crate::v1::call::Call;
+use crate::v1::clusters::gone;
+use crate::v1::errors::{Kind, Problem};
+use crate::v1::operation::{Answer, Body, Content, Operation, Verb, handler, schema_of};
+use crate::v1::parameter::{CONSISTENCY, Parameter, WRITE};
+use crate::v1::wish::{Wish, dated, newest, reading};
+use crate::v1::{lookup, show};
+use actix_web::HttpResponse;
+use berth_model::command::CommandBody;
+use berth_model::view::{HostDrainView, ShutdownRequest, bounds};
+use berth_model::{Access, EndpointId, HostId};
+use berth_scheduler::Fleet;
+use std::sync::Arc;
+
+/// One that no other example needs.
+const NAME: Parameter = Parameter::path("host", bounds::NAME, "Name or id of a host.", "idle");
+
+const LEFT: Answer = Answer {
+    status: 200,
+    summary: "What is there, and where it goes or why it stays.",
+    content: &[Content::Json(schema_of::<HostDrainView>)],
+    etag: false,
+};
+
+pub const OPERATIONS: &[Operation] = &[
+    Operation {
+        verb: Verb::Get,
+        path: "/v1/hosts/{host}/drain",
+        id: "getHostDrain",
+        needs: Need::Cell(Access::Viewer),
+        tag: "hosts",
+        summary: "Tells what is left on a host, and what holds it.",
+        parameters: &[&[NAME, CONSISTENCY]],
+        body: None,
+        answers: &[LEFT],
+        problems: &[Kind::Conflict],
+        links: &[],
+        handler: handler!(get),
+    },
+    Operation {
+        verb: Verb::Post,
+        path: "/v1/hosts/{host}/drain",
+        id: "drainHost",
+        needs: Need::Cell(Access::Operator),
+        tag: "hosts",
+        summary: "Begins a host's maintenance; until that ends, what runs there is moved off.",
+        parameters: &[&[NAME], WRITE],
+        body: None,
+        answers: &[LEFT],
+        problems: &[Kind::Conflict, Kind::LowSpace],
+        links: &[],
+        handler: handler!(drain),
+    },
+    Operation {
+        verb: Verb::Post,
+        path: "/v1/hosts/{host}/shutdown",
+        id: "shutDownHost",
+        needs: Need::Cell(Access::Operator),
+        tag: "hosts",
+        summary: "Readies a host to be switched off, by a shutdown policy; it is in maintenance \
+                  until it is back.",
+        parameters: &[&[NAME], WRITE],
+        body: Some(Body {
+            schema: schema_of::<ShutdownRequest>,
+            required: false,
+            example: r#"{"reboot": true}"#,
+        }),
+        answers: &[LEFT],
+        problems: &[Kind::Conflict, Kind::Contradiction, Kind::LowSpace],
+        links: &[],
+        handler: handler!(shut_down),
+    },
+];
+
+async fn get(call: Call) -> Result<HttpResponse, Problem> {
+    let reading = reading(&call).await?;
+    let host = lookup::host(&reading.fleet, call.path("host"))?.id;
+    let _turn = call.api.turn().await?;
+    Ok(dated(left(&call, reading.fleet.clone(), host).await?, &reading))
+}
+
+async fn drain(call: Call) -> Result<HttpResponse, Problem> {
+    begin(&call, |host| CommandBody::DrainHost { host }).await
+}
+
+async fn shut_down(call: Call) -> Result<HttpResponse, Problem> {
+    let ShutdownRequest { reboot, policy } = call.body_or_default()?;
+    begin(&call, |host| CommandBody::ShutDownHost { host, reboot, policy }).await
+}
+
+async fn begin(
+    call: &Call,
+    command: impl FnOnce(HostId) -> CommandBody,
+) -> Result<HttpResponse, Problem> {
+    let wish = Wish::read(call);
+    let host = lookup::host(&reading(call).await?.fleet, call.path("host"))?.id;
+    // Before anything is done: who is told that too much is asked takes it that nothing was.
+    let _turn = call.api.turn().await?;
+    wish.submit(&call.api, EndpointId::SYSTEM, "empty host", command(host)).await?;
+    left(call, newest(&call.api), host).await
+}
+
+async fn left(call: &Call, fleet: Arc<Fleet>, host: HostId) -> Result<HttpResponse, Problem> {
+    let status = call.api.scheduler.drain_status(fleet.clone(), host).await?;
+    Ok(HttpResponse::Ok().json(show::host_drain(
+        &fleet,
+        host,
+        &status.ok_or_else(|| gone("host"))?,
+    )))
+}

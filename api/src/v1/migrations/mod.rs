@@ -1,0 +1,219 @@
+//! Migrations: begun, cancelled, shown and waited for. `drain` empties a host by them, `balance` evens hosts out.
+//!
+//! Does not: choose a host or check a move; `berth_scheduler_core::mobility` and apply do.
+
+pub mod balance;
+pub mod drain;
+
+use super::call::Call;
+use super::container_vms::container;
+use super::errors::{Kind, Problem};
+use super::operation::{Answer, Body, Content, Operation, Verb, handler, schema_of};
+use super::page::{Page, revision};
+use super::parameter::{LIST, Parameter, READ, Shape, WAIT, WRITE, fields, named};
+use super::wish::{Wish, newest, reading, shown};
+use super::{lookup, show};
+use crate::access::Need;
+use crate::outcome;
+use actix_web::HttpResponse;
+use actix_web::http::StatusCode;
+use berth_model::change::Change;
+use berth_model::command::CommandBody;
+use berth_model::mobility::{Cause, Migration, Reason};
+use berth_model::view::{ListView, MigrationRequest, MigrationView, MigrationsView, bounds};
+use berth_model::{Access, ContainerId, EndpointId};
+use berth_scheduler::{Accepted, Fleet};
+use berth_scheduler_core::mobility;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+const NUMBER: Parameter = Parameter::path("migration", bounds::NUMBER, "Its number.", "1");
+
+const ENDED: Answer = Answer {
+    status: 200,
+    summary: "They have ended; the `state` of each says how.",
+    content: &[Content::Json(schema_of::<MigrationsView>)],
+    etag: false,
+};
+const GOING: Answer = Answer { status: 202, summary: "It is accepted, and not so yet.", ..ENDED };
+
+pub const OPERATIONS: &[Operation] = &[
+    Operation {
+        verb: Verb::Get,
+        path: "/v1/migrations",
+        id: "listMigrations",
+        needs: Need::Cell(Access::Viewer),
+        tag: "migrations",
+        summary: "Migrations, the oldest first: those that are open, and the last 1,024 others.",
+        parameters: &[
+            LIST,
+            &[
+                named("endpoint", "Of this endpoint's container VMs alone.", "default"),
+                named("host", "From or to this host alone.", "host-1"),
+                named("cluster", "In this cluster alone.", "main"),
+                Parameter::query("state", Shape::Word(&["open", "ended"]), "In this state alone."),
+                fields(schema_of::<MigrationView>),
+            ],
+        ],
+        body: None,
+        answers: &[Answer {
+            status: 200,
+            summary: "A page of migrations.",
+            content: &[Content::Json(schema_of::<ListView<MigrationView>>)],
+            etag: true,
+        }],
+        problems: &[Kind::NotFound],
+        links: &[],
+        handler: handler!(list),
+    },
+    Operation {
+        verb: Verb::Get,
+        path: "/v1/migrations/{migration}",
+        id: "getMigration",
+        needs: Need::Cell(Access::Viewer),
+        tag: "migrations",
+        summary: "A migration; with `wait`, once it has ended or the time is up.",
+        parameters: &[&[NUMBER, WAIT, fields(schema_of::<MigrationView>)], READ],
+        body: None,
+        answers: &[Answer {
+            status: 200,
+            summary: "The migration.",
+            content: &[Content::Json(schema_of::<MigrationView>)],
+            etag: true,
+        }],
+        problems: &[],
+        links: &[],
+        handler: handler!(get),
+    },
+    Operation {
+        verb: Verb::Post,
+        path: "/v1/container-vms/{container}/migrate",
+        id: "migrateContainerVm",
+        needs: Need::Cell(Access::Operator),
+        tag: "migrations",
+        summary: "Moves a container VM to another host, with all that rules keep with it.",
+        parameters: &[&[container("mobile"), WAIT], WRITE],
+        body: Some(Body { schema: schema_of::<MigrationRequest>, required: false, example: "{}" }),
+        answers: &[ENDED, GOING],
+        problems: &[Kind::Ambiguous, Kind::Conflict, Kind::Contradiction, Kind::LowSpace],
+        links: &[],
+        handler: handler!(migrate),
+    },
+    Operation {
+        verb: Verb::Post,
+        path: "/v1/container-vms/{container}/cancel-migration",
+        id: "cancelMigration",
+        needs: Need::Cell(Access::Operator),
+        tag: "migrations",
+        summary: "Gives its migration up; one that its hosts have decided moves it all the same.",
+        parameters: &[&[container("moving"), WAIT], WRITE],
+        body: None,
+        answers: &[ENDED, GOING],
+        problems: &[Kind::Ambiguous, Kind::Conflict, Kind::Contradiction],
+        links: &[],
+        handler: handler!(cancel),
+    },
+];
+
+async fn list(call: Call) -> Result<HttpResponse, Problem> {
+    let reading = reading(&call).await?;
+    let fleet = &reading.fleet;
+    let owner = call.text("endpoint").map(|name| lookup::owner(fleet, Some(name))).transpose()?;
+    let host = call.text("host").map(|name| lookup::host(fleet, name)).transpose()?;
+    let cluster = call.text("cluster").map(|name| lookup::cluster(fleet, name)).transpose()?;
+    let wanted = |one: &&Migration| {
+        owner.is_none_or(|owner| owner == one.endpoint)
+            && host.is_none_or(|host| [one.from, one.to].contains(&host.id))
+            && cluster.is_none_or(|cluster| cluster.id == one.cluster)
+            && call.text("state").is_none_or(|state| (state == "open") == one.ended.is_none())
+    };
+    let mut found: Vec<&Migration> = newest_first(fleet).filter(wanted).collect();
+    found.sort_by_key(|one| one.number.count);
+    let unlabelled = BTreeMap::new();
+    let list = Page::read(&call, fleet)?.of(
+        fleet,
+        found.into_iter(),
+        |one| format!("{:020}", one.number.count),
+        |one| fleet.container(one.container).map_or(&unlabelled, |vm| vm.labels()),
+        |one| show::migration(fleet, one),
+    );
+    Ok(shown(&call, &reading, &list.revision.0, &list))
+}
+
+async fn get(call: Call) -> Result<HttpResponse, Problem> {
+    let reading = reading(&call).await?;
+    let number = call.number("migration").unwrap_or_default();
+    let fleet = await_ends(&call, reading.index, &[number]).await?;
+    let found = numbered(&fleet, number);
+    let found = found.ok_or_else(|| Problem::not_found(format!("no migration {number}")))?;
+    Ok(shown(&call, &reading, &revision(&fleet, fleet.index()).0, &show::migration(&fleet, found)))
+}
+
+async fn migrate(call: Call) -> Result<HttpResponse, Problem> {
+    const STEP: &str = "migrate";
+    let wish = Wish::read(&call);
+    let MigrationRequest { to, cold } = call.body_or_default()?;
+    let fleet = reading(&call).await?.fleet;
+    let id = lookup::container_vm(&call.caller, &fleet, call.path("container"))?.id;
+    if wish.has_done(&fleet, STEP) {
+        // A host cannot be chosen anew for what is on its way.
+        return answer(&call, fleet.index(), latest_of(&fleet, id).as_slice()).await;
+    }
+    let to = to.map(|name| lookup::host(&fleet, &name).map(|host| host.id)).transpose()?;
+    let moves = mobility::moves_for(&fleet, id, to, cold)?;
+    let reason = Reason::new(Cause::Operator, "an operator asked for it");
+    let migrate = CommandBody::Migrate { moves, reason };
+    let accepted = wish.submit(&call.api, EndpointId::SYSTEM, STEP, migrate).await?;
+    answer(&call, accepted.revision.index, &begun(&accepted)).await
+}
+
+async fn cancel(call: Call) -> Result<HttpResponse, Problem> {
+    let wish = Wish::read(&call);
+    let fleet = reading(&call).await?.fleet;
+    let container = lookup::container_vm(&call.caller, &fleet, call.path("container"))?.id;
+    let cancel = CommandBody::CancelMigration { container };
+    let accepted = wish.submit(&call.api, EndpointId::SYSTEM, "cancel migration", cancel).await?;
+    answer(&call, accepted.revision.index, latest_of(&fleet, container).as_slice()).await
+}
+
+/// Numbers of the migrations that a `Migrate` began.
+fn begun(accepted: &Accepted) -> Vec<u64> {
+    let Change::MigrationsBegun { numbers } = &accepted.change else { return Vec::new() };
+    numbers.iter().map(|number| number.count).collect()
+}
+
+async fn answer(call: &Call, index: u64, numbers: &[u64]) -> Result<HttpResponse, Problem> {
+    let fleet = await_ends(call, index, numbers).await?;
+    let found = numbers.iter().filter_map(|number| numbered(&fleet, *number));
+    let view = MigrationsView { migrations: found.map(|it| show::migration(&fleet, it)).collect() };
+    let status = if have_ended(&fleet, numbers) { StatusCode::OK } else { StatusCode::ACCEPTED };
+    Ok(HttpResponse::build(status).json(view))
+}
+
+/// The fleet once they have ended, or the client waits no longer.
+async fn await_ends(call: &Call, index: u64, numbers: &[u64]) -> Result<Arc<Fleet>, Problem> {
+    if let Some(wait) = call.wait() {
+        let mut fleets = call.api.scheduler.watch();
+        let question = |fleet: &Fleet| have_ended(fleet, numbers).then_some(());
+        let settled = outcome::settled(&mut fleets, index, question);
+        tokio::time::timeout(wait, settled).await.unwrap_or(Ok(()))?;
+    }
+    Ok(newest(&call.api))
+}
+
+fn have_ended(fleet: &Fleet, numbers: &[u64]) -> bool {
+    !fleet.migrations().any(|open| numbers.contains(&open.number.count))
+}
+
+fn numbered(fleet: &Fleet, number: u64) -> Option<&Migration> {
+    newest_first(fleet).find(|one| one.number.count == number)
+}
+
+fn latest_of(fleet: &Fleet, id: ContainerId) -> Option<u64> {
+    newest_first(fleet).find(|one| one.container == id).map(|one| one.number.count)
+}
+
+/// Those that are open, then the others by their ends.
+fn newest_first(fleet: &Fleet) -> impl Iterator<Item = &Migration> {
+    fleet.migrations().chain(fleet.ended_migrations().rev())
+}

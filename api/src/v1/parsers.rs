@@ -1,0 +1,161 @@
+//! Made-up bytes against requests of `/v1`: path, query and headers; and bodies, which are held against
+//! their schemas, and read into their types where they fit, as a handler does.
+
+use super::call::parameters;
+use super::page::{seal, unseal};
+use super::schema::{self, Misfit, Numbers};
+use super::table::{Table, operations};
+use super::wish::seen;
+use actix_web::dev::ResourceDef;
+use actix_web::http::Uri;
+use actix_web::http::header::{HeaderName, HeaderValue};
+use actix_web::test::TestRequest;
+use berth_fuzz::Fuzz;
+use berth_model::auth::token::JoinToken;
+use berth_model::view::{
+    AvailabilityPatch, CapacityRequest, CertificateRequest, ClusterRequest,
+    ContainerNetworkRequest, ContainerVmRequest, DatastoreChange, DockerSettings, DrainRequest,
+    EndpointPatch, EndpointRequest, EndpointSettings, ExtendRequest, HostPatch, JoinRequest,
+    MigrationRequest, PlacementRequest, PolicyRequest, ReplicaRequest, RevocationRequest, RulePut,
+    RuleRequest, ShutdownRequest, StopRequest, TokenRequest, VolumeAdoption, VolumeChange,
+    VolumeJobRequest, VolumeScheduleRequest, VolumeStoreRequest, WhatIfRequest,
+};
+use berth_model::{CellId, Credential, Incarnation, Revision};
+use berth_scheduler::Fleet;
+use serde::de::DeserializeOwned;
+use std::collections::BTreeMap;
+
+type Reader = fn(&[u8]) -> Result<(), String>;
+
+fn read<T: DeserializeOwned>(body: &[u8]) -> Result<(), String> {
+    serde_json::from_slice::<T>(body).map(drop).map_err(|error| error.to_string())
+}
+
+/// Operations by id, and the type of each one's body.
+const READERS: [(&str, Reader); 32] = [
+    ("askCapacity", read::<CapacityRequest>),
+    ("createCluster", read::<ClusterRequest>),
+    ("createContainerVm", read::<ContainerVmRequest>),
+    ("stopContainerVm", read::<StopRequest>),
+    ("createEndpoint", read::<EndpointRequest>),
+    ("putEndpoint", read::<EndpointSettings>),
+    ("patchEndpoint", read::<EndpointPatch>),
+    ("patchDockerSettings", read::<DockerSettings>),
+    ("patchHost", read::<HostPatch>),
+    ("createPlacements", read::<PlacementRequest>),
+    ("patchPlacement", read::<ExtendRequest>),
+    ("putPolicy", read::<PolicyRequest>),
+    ("createRule", read::<RuleRequest>),
+    ("putRule", read::<RulePut>),
+    ("askWhatIf", read::<WhatIfRequest>),
+    ("createToken", read::<TokenRequest>),
+    ("revokeCertificates", read::<RevocationRequest>),
+    ("join", read::<JoinRequest>),
+    ("issueCertificate", read::<CertificateRequest>),
+    ("addReplica", read::<ReplicaRequest>),
+    ("replaceReplica", read::<ReplicaRequest>),
+    ("patchDatastore", read::<DatastoreChange>),
+    ("patchVolume", read::<VolumeChange>),
+    ("adoptVolumes", read::<VolumeAdoption>),
+    ("putVolumeStore", read::<VolumeStoreRequest>),
+    ("startVolumeJob", read::<VolumeJobRequest>),
+    ("putVolumeSchedule", read::<VolumeScheduleRequest>),
+    ("drainDatastore", read::<DrainRequest>),
+    ("putContainerNetwork", read::<ContainerNetworkRequest>),
+    ("patchAvailability", read::<AvailabilityPatch>),
+    ("shutDownHost", read::<ShutdownRequest>),
+    ("migrateContainerVm", read::<MigrationRequest>),
+];
+
+#[test]
+fn bodies() {
+    let table = Table::new().expect("a table that does not contradict itself");
+    let readers = BTreeMap::from(READERS);
+    let bodies: Vec<_> =
+        table.routes().filter_map(|route| route.body.as_ref().map(|b| (route, b))).collect();
+    let examples = bodies.iter().map(|(_, (body, _))| body.example.as_bytes().to_vec());
+    // Each input goes to every operation; its first byte says whose refusal counts.
+    let seeds = examples.enumerate().map(|(at, example)| {
+        let at = u8::try_from(at).expect("fewer than 256 operations have a body");
+        [&[at][..], &example].concat()
+    });
+    let words =
+        ["null", "1e3", "-0", "18446744073709551616", "\"\\ud800\"", "[[[[", "{\"\":", "{}"];
+    Fuzz::new(seeds).with_words(&words).run(|input| -> Result<(), String> {
+        let (at, body) = input.split_first().ok_or("no operation")?;
+        let (route, (_, node)) = &bodies[usize::from(*at) % bodies.len()];
+        let plain = match schema::check(node, body) {
+            Ok(Numbers::Plain) => body.to_vec(),
+            Ok(Numbers::Fractional) => schema::plain(body).map_err(|error| error.to_string())?,
+            Err(Misfit::Syntax(text)) => return Err(text),
+            Err(Misfit::Schema { at, what }) => return Err(format!("{at}: {what}")),
+        };
+        let id = route.operation.id;
+        let reader = readers.get(id).unwrap_or_else(|| panic!("{id} has no row in READERS"));
+        if let Err(error) = reader(&plain) {
+            panic!("the schema of {id} takes what its type does not: {error}");
+        }
+        Ok(())
+    });
+    assert_eq!(operations().filter(|operation| operation.body.is_some()).count(), READERS.len());
+}
+
+/// A verb and where to, and a header on each further line.
+#[test]
+fn targets_and_headers() {
+    let table = Table::new().expect("a table that does not contradict itself");
+    let routes: Vec<_> =
+        table.routes().map(|route| (ResourceDef::new(route.operation.path), route)).collect();
+    let seeds = [
+        "GET /v1/hosts/host-1?fields=name&consistency=stale\nIf-None-Match: W/\"x\", *",
+        "GET /v1/container-vms?label=app%3Dweb&label=a&limit=5&state=running",
+        "DELETE /v1/container-vms/system%2Fweb-1?force&wait=5\nIdempotency-Key: k",
+        "GET /v1/events?kind=host\nAccept: text/event-stream",
+    ];
+    let words = ["%00", "%ff", "%2F", "%", "&", "=", "+", "wait=", "If-Match: \"x\", ", "\n", "é"];
+    let seeds = seeds.map(|seed| seed.as_bytes().to_vec());
+    Fuzz::new(seeds).with_words(&words).run(|input| -> Result<(), String> {
+        let text = String::from_utf8_lossy(input);
+        let mut lines = text.split('\n');
+        let (verb, target) = lines.next().and_then(|line| line.split_once(' ')).ok_or("no verb")?;
+        target.parse::<Uri>().map_err(|error| error.to_string())?;
+        let mut request = TestRequest::with_uri(target);
+        for line in lines {
+            let (name, value) = line.split_once(": ").ok_or("no header")?;
+            let name = HeaderName::try_from(name).map_err(|error| error.to_string())?;
+            let value = HeaderValue::try_from(value).map_err(|error| error.to_string())?;
+            request = request.append_header((name, value));
+        }
+        let mut request = request.to_srv_request();
+        let found = routes.iter().find(|(path, route)| {
+            route.operation.verb.name() == verb && path.capture_match_info(&mut request)
+        });
+        let (_, route) = found.ok_or("no such path")?;
+        let values = parameters(route, request.request()).map_err(|problem| problem.detail)?;
+        // Of a cell that is not set up, which gave no tag out.
+        let tags = values.iter().find(|(name, _)| *name == "If-Match");
+        assert!(tags.is_none_or(|(_, tags)| seen(&Fleet::default(), tags).is_err()));
+        Ok(())
+    });
+}
+
+/// Opaque texts that clients show or give back.
+#[test]
+fn what_was_given_out() {
+    let (cell, fleet) = (CellId::from_bytes([1; 16]), Fleet::default());
+    let credential = Credential::random(&mut rand::rng());
+    let shown = credential.reveal();
+    let revision = Revision { cell, incarnation: Incarnation(0), index: 7 }.to_string();
+    let join = JoinToken { authority: [3; 32], credential }.reveal();
+    let seeds = [shown, join, revision, seal("rule-1", "/v1/rules", &fleet)];
+    Fuzz::new(seeds.map(String::into_bytes)).run(|input| -> Result<(), &str> {
+        let text = String::from_utf8_lossy(input);
+        let taken = [
+            text.parse::<Credential>().is_ok(),
+            text.parse::<JoinToken>().is_ok(),
+            Revision::parse(&text, cell).is_ok(),
+            unseal(&text, "/v1/rules", &fleet).is_ok(),
+        ];
+        if taken.contains(&true) { Ok(()) } else { Err("nobody gave it out") }
+    });
+}

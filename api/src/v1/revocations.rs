@@ -1,0 +1,145 @@
+//! Revoked certificates: refused by every process of the cell before their time is over.
+
+use super::call::Call;
+use super::errors::{Kind, Problem};
+use super::operation::{Answer, Body, Content, Operation, Verb, handler, schema_of};
+use super::parameter::WRITE;
+use super::wish::{Wish, newest, reading};
+use crate::access::Need;
+use actix_web::HttpResponse;
+use berth_model::auth::certificate::{Holder, Revocation};
+use berth_model::command::CommandBody;
+use berth_model::view::{CertifiedRole, RevocationRequest, RevocationView, RevocationsView};
+use berth_model::{Access, EndpointId, HostId, Timestamp};
+use berth_scheduler::Fleet;
+use berth_wire::pki::ISSUED_DAYS;
+use berth_wire::tls::Role;
+
+/// No certificate is valid for longer. One day more, since a new one is valid a day back.
+const LONGEST_MS: u64 = (ISSUED_DAYS as u64 + 1) * 24 * 60 * 60 * 1000;
+
+pub const OPERATIONS: &[Operation] = &[
+    Operation {
+        verb: Verb::Get,
+        path: "/v1/revocations",
+        id: "listRevocations",
+        needs: Need::Cell(Access::Admin),
+        tag: "revocations",
+        summary: "Whose certificates count no longer.",
+        parameters: &[],
+        body: None,
+        answers: &[Answer {
+            status: 200,
+            summary: "The revocations, by holder.",
+            content: &[Content::Json(schema_of::<RevocationsView>)],
+            etag: false,
+        }],
+        problems: &[],
+        links: &[],
+        handler: handler!(list),
+    },
+    Operation {
+        verb: Verb::Post,
+        path: "/v1/revocations",
+        id: "revokeCertificates",
+        needs: Need::Cell(Access::Admin),
+        tag: "revocations",
+        summary: "Revokes the certificates that a holder was given until then, or until now.",
+        parameters: &[WRITE],
+        body: Some(Body {
+            schema: schema_of::<RevocationRequest>,
+            required: true,
+            example: r#"{"role": "client", "id": "mallory"}"#,
+        }),
+        answers: &[Answer {
+            status: 200,
+            summary: "They are refused from now on; later ones are not.",
+            content: &[Content::Json(schema_of::<RevocationView>)],
+            etag: false,
+        }],
+        problems: &[Kind::NotFound, Kind::Contradiction, Kind::InUse, Kind::Unconfirmed],
+        links: &[],
+        handler: handler!(revoke),
+    },
+];
+
+async fn list(call: Call) -> Result<HttpResponse, Problem> {
+    let reading = reading(&call).await?;
+    let fleet = &reading.fleet;
+    let cell = fleet.cell().map(|cell| cell.to_string()).unwrap_or_default();
+    let items = fleet.revocations().iter();
+    let items = items.filter_map(|(holder, revocation)| show(holder, revocation)).collect();
+    Ok(HttpResponse::Ok().json(RevocationsView { cell, items }))
+}
+
+async fn revoke(call: Call) -> Result<HttpResponse, Problem> {
+    let wish = Wish::read(&call);
+    let RevocationRequest { role, id, issued_until_ms } = call.body()?;
+    check(role, &id, &reading(&call).await?.fleet)?;
+    let holder = Holder::new(certified(role).as_str(), id);
+    let body = CommandBody::RevokeCertificates {
+        holder: holder.clone(),
+        until: issued_until_ms.map(Timestamp),
+        longest_ms: LONGEST_MS,
+    };
+    wish.submit(&call.api, EndpointId::SYSTEM, "revoke certificates", body).await?;
+    tracing::info!(%holder, by = ?wish.principal, "certificates were revoked");
+    let fleet = newest(&call.api);
+    let shown = fleet.revocations().get(&holder).and_then(|one| show(&holder, one));
+    let shown = shown.ok_or_else(|| Problem::not_found("the revocation is over already"))?;
+    Ok(HttpResponse::Ok().json(shown))
+}
+
+/// Who could not have a certificate was misspelt, and the one who was meant would still be let in.
+pub(super) fn check(role: CertifiedRole, id: &str, fleet: &Fleet) -> Result<(), Problem> {
+    let wrong = |detail: &str| Err(Problem::new(Kind::Contradiction, detail).at("id"));
+    match role {
+        CertifiedRole::Endpoint if fleet.endpoint_named(id).is_none() => {
+            Err(Problem::not_found(format!("no endpoint has the name `{id}`")))
+        }
+        CertifiedRole::Scheduler if id.parse::<u64>().is_err() => {
+            wrong("id: a scheduler's is the number of its replica")
+        }
+        CertifiedRole::Node | CertifiedRole::Keeper | CertifiedRole::Switch
+            if id.parse::<HostId>().is_err() =>
+        {
+            wrong("id: a process of a host has that host's id, host-…")
+        }
+        CertifiedRole::Scheduler
+        | CertifiedRole::Node
+        | CertifiedRole::Keeper
+        | CertifiedRole::Switch
+        | CertifiedRole::Client
+        | CertifiedRole::Endpoint => Ok(()),
+    }
+}
+
+pub(super) const fn certified(role: CertifiedRole) -> Role {
+    match role {
+        CertifiedRole::Scheduler => Role::Scheduler,
+        CertifiedRole::Node => Role::Node,
+        CertifiedRole::Keeper => Role::Keeper,
+        CertifiedRole::Switch => Role::Switch,
+        CertifiedRole::Client => Role::Client,
+        CertifiedRole::Endpoint => Role::Endpoint,
+    }
+}
+
+/// `None` for a role that this build does not know.
+fn show(holder: &Holder, revocation: &Revocation) -> Option<RevocationView> {
+    let roles = [
+        CertifiedRole::Scheduler,
+        CertifiedRole::Node,
+        CertifiedRole::Keeper,
+        CertifiedRole::Switch,
+        CertifiedRole::Client,
+        CertifiedRole::Endpoint,
+    ];
+    let role = roles.into_iter().find(|role| certified(*role).as_str() == holder.role)?;
+    Some(RevocationView {
+        role,
+        id: holder.id.clone(),
+        issued_until_ms: revocation.at.0,
+        ends_at_ms: revocation.ends.0,
+    })
+}

@@ -1,0 +1,92 @@
+//! Container VMs.
+
+use super::incident::last_loss;
+use super::place::{demand, numa_nodes};
+use super::{datastore_name, explanation, host_name, meta, migration};
+use crate::translate::network::ports::own_place;
+use berth_model::availability::Care;
+use berth_model::container::StopOrder;
+use berth_model::view::{ContainerVmView, StateView};
+use berth_model::{Attachments, ContainerVm, PublishedPort, VmState};
+use berth_scheduler::Fleet;
+
+pub fn container_vm(fleet: &Fleet, vm: &ContainerVm) -> ContainerVmView {
+    let host = vm.state.charged().map(|(host, _)| host).or(vm.last_host);
+    let mut shown = meta(fleet, &vm.meta);
+    // Docker's labels are the container's too; those given through `/v1` win.
+    for (name, value) in &vm.spec.labels {
+        shown.labels.entry(name.clone()).or_insert_with(|| value.clone());
+    }
+    let attachments = vm.spec.network.attachments();
+    let nics = attachments.into_iter().flat_map(|has| &has.nics);
+    // A server on a container network may have given none yet.
+    let addresses = nics.map(|nic| nic.address).filter(|address| !address.is_unspecified());
+    let care = Care::of(&vm.spec);
+    ContainerVmView {
+        id: vm.id.to_string(),
+        name: vm.name.clone(),
+        meta: shown,
+        image: format!("sha256:{}", vm.spec.image),
+        image_reference: vm.spec.image_reference.clone(),
+        entrypoint: vm.spec.entrypoint.clone(),
+        command: vm.spec.command.clone(),
+        state: state(fleet, &vm.state),
+        epoch: vm.epoch.0,
+        host: host.map(|id| host_name(fleet, id)),
+        datastore: vm.datastore.map(|id| datastore_name(fleet, id)),
+        numa_nodes: numa_nodes(vm.numa),
+        reservation: vm.reservation.map(|id| id.to_string()),
+        displaced: vm.displaced,
+        addresses: addresses.map(|address| address.to_string()).collect(),
+        ports: attachments
+            .filter(|_| vm.state.holds_volumes())
+            .map_or(Vec::new(), |has| ports(fleet, has)),
+        promise: (care.fails_over && !vm.spec.auto_remove).then_some(care.promise),
+        last_loss: last_loss(fleet, vm.id),
+        migration: fleet.migration_of(vm.id).map(|open| migration(fleet, open)),
+        demand: demand(fleet, &vm.spec.demand),
+    }
+}
+
+/// Where each is published: at hosts, or at its own address on a container network.
+fn ports(fleet: &Fleet, has: &Attachments) -> Vec<String> {
+    if has.ports.is_empty() {
+        return Vec::new();
+    }
+    let own = own_place(has, |id| fleet.network(id)).map(|(_, address)| address);
+    let place = |port: &PublishedPort| {
+        let address = own.unwrap_or(port.address);
+        PublishedPort { address, ..port.clone() }.to_string()
+    };
+    has.ports.iter().map(place).collect()
+}
+
+fn state(fleet: &Fleet, state: &VmState) -> StateView {
+    let stopping = |stop: &Option<StopOrder>| stop.is_some();
+    match state {
+        VmState::Pending { refused } => {
+            StateView::Pending { refused: refused.as_ref().map(|e| explanation(fleet, e)) }
+        }
+        VmState::Created => StateView::Created,
+        VmState::Waiting { refused, .. } => {
+            StateView::Waiting { refused: refused.as_ref().map(|e| explanation(fleet, e)) }
+        }
+        VmState::Starting { stop, .. } => StateView::Starting { stopping: stopping(stop) },
+        VmState::Running { started_at, stop, .. } => {
+            StateView::Running { started_at_ms: started_at.0, stopping: stopping(stop) }
+        }
+        VmState::Exited { exit, started_at, finished_at } => StateView::Exited {
+            exit_code: exit.code,
+            oom_killed: exit.oom_killed,
+            error: exit.error.clone(),
+            started_at_ms: started_at.map(|at| at.0),
+            finished_at_ms: finished_at.0,
+        },
+        VmState::Removing { .. } => StateView::Removing,
+    }
+}
+
+/// The name of a state by its position in `VmState::NAMES`.
+pub fn state_name(position: u8) -> Option<String> {
+    VmState::NAMES.get(usize::from(position)).map(|name| (*name).to_owned())
+}

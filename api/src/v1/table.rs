@@ -1,0 +1,234 @@
+//! The table of all operations, and the routes that are made of it.
+
+use super::call::Call;
+use super::document::{self, Document};
+use super::errors::{Kind, Problem};
+use super::operation::{Body, Operation, Verb};
+use super::parameter::{Ready, Shape};
+use super::schema::{self, Node};
+use super::{
+    Api, availability, backup, capacity, cell, clusters, container_networks, container_vms,
+    datastores, endpoints, events, fields, health, hosts, images, incidents, join, migrations,
+    networks, own, placements, policies, replicas, revocations, rules, tokens, volume_schedules,
+    volume_stores, volumes, what_if,
+};
+use crate::access::{self, Caller, Claim, Connection, Need};
+use actix_web::http::Method;
+use actix_web::http::header::{ALLOW, HeaderValue};
+use actix_web::{HttpRequest, HttpResponse, ResponseError as _, web};
+use berth_scheduler::Consistency;
+use serde_json::{Map, Value};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+/// Every operation, resource by resource.
+const OPERATIONS: &[&[Operation]] = &[
+    cell::OPERATIONS,
+    backup::OPERATIONS,
+    replicas::OPERATIONS,
+    clusters::OPERATIONS,
+    policies::OPERATIONS,
+    availability::OPERATIONS,
+    hosts::OPERATIONS,
+    incidents::OPERATIONS,
+    datastores::OPERATIONS,
+    networks::OPERATIONS,
+    container_networks::OPERATIONS,
+    endpoints::OPERATIONS,
+    images::OPERATIONS,
+    container_vms::OPERATIONS,
+    migrations::OPERATIONS,
+    migrations::drain::OPERATIONS,
+    migrations::balance::OPERATIONS,
+    volumes::OPERATIONS,
+    volumes::jobs::OPERATIONS,
+    volumes::drain::OPERATIONS,
+    volume_stores::OPERATIONS,
+    volume_schedules::OPERATIONS,
+    placements::OPERATIONS,
+    rules::OPERATIONS,
+    capacity::OPERATIONS,
+    what_if::OPERATIONS,
+    events::OPERATIONS,
+    tokens::OPERATIONS,
+    revocations::OPERATIONS,
+    join::OPERATIONS,
+    document::OPERATIONS,
+    health::OPERATIONS,
+];
+
+pub fn operations() -> impl Iterator<Item = &'static Operation> {
+    OPERATIONS.iter().copied().flatten()
+}
+
+/// An operation, its parameters and its body made ready to be held against.
+pub struct Route {
+    pub operation: &'static Operation,
+    pub parameters: Vec<Ready>,
+    pub body: Option<(Body, Node)>,
+}
+
+impl Route {
+    fn new(operation: &'static Operation, document: &Document) -> Result<Self, String> {
+        let definitions = document.definitions();
+        let of =
+            |schema: fn(&mut schemars::SchemaGenerator) -> schemars::Schema| document.refer(schema);
+        let parameters = operation
+            .parameters()
+            .map(|parameter| {
+                let names = match parameter.shape {
+                    Shape::Fields(schema) => fields::names(&of(schema), definitions),
+                    Shape::Truth
+                    | Shape::Wait { .. }
+                    | Shape::Number { .. }
+                    | Shape::Word(_)
+                    | Shape::Text { .. }
+                    | Shape::Texts { .. } => Vec::new(),
+                };
+                Ready::new(parameter, names)
+            })
+            .collect::<Result<Vec<Ready>, String>>()?;
+        let body = operation.body.map(|body| compiled(body, &of(body.schema), definitions));
+        Ok(Self { operation, parameters, body: body.transpose()? })
+    }
+}
+
+fn compiled(
+    body: Body,
+    schema: &Value,
+    definitions: &Map<String, Value>,
+) -> Result<(Body, Node), String> {
+    let node = schema::compile(schema, definitions).map_err(|error| error.to_string())?;
+    Ok((body, node))
+}
+
+/// What is served: made once, shared by all workers.
+pub struct Table {
+    routes: BTreeMap<&'static str, Vec<Arc<Route>>>,
+    /// The document as it is sent.
+    pub document: Value,
+    pub document_text: web::Bytes,
+}
+
+impl Table {
+    /// Fails only where the table contradicts itself, which a test would tell.
+    pub fn new() -> Result<Self, String> {
+        let document = Document::new(operations());
+        let mut routes: BTreeMap<&'static str, Vec<Arc<Route>>> = BTreeMap::new();
+        for operation in operations() {
+            let route = Route::new(operation, &document)?;
+            routes.entry(operation.path).or_default().push(Arc::new(route));
+        }
+        let all: Vec<Arc<Route>> = routes.values().flatten().cloned().collect();
+        let document = document.finish(&all);
+        let text = serde_json::to_vec(&document).map_err(|error| error.to_string())?;
+        Ok(Self { routes, document, document_text: text.into() })
+    }
+
+    #[cfg(test)]
+    pub fn routes(&self) -> impl Iterator<Item = &Route> {
+        self.routes.values().flatten().map(|route| &**route)
+    }
+
+    /// Adds every route of the table, and nothing else.
+    pub fn configure(&self, config: &mut web::ServiceConfig) {
+        // Routes are tried in turn, and a plain path costs a comparison where one with names costs
+        // a regular expression.
+        let (plain, named): (Vec<_>, Vec<_>) =
+            self.routes.iter().partition(|(path, _)| !path.contains('{'));
+        for (path, routes) in plain.into_iter().chain(named) {
+            let mut resource = web::resource(*path);
+            for route in routes {
+                resource = resource.route(served(route, method(route.operation.verb)));
+                if route.operation.verb == Verb::Get {
+                    resource = resource.route(served(route, Method::HEAD));
+                }
+            }
+            let allow = allow(routes);
+            config.service(resource.default_service(web::to(move |request: HttpRequest| {
+                let allow = allow.clone();
+                async move { other_method(&request, &allow) }
+            })));
+        }
+    }
+}
+
+fn method(verb: Verb) -> Method {
+    match verb {
+        Verb::Get => Method::GET,
+        Verb::Post => Method::POST,
+        Verb::Put => Method::PUT,
+        Verb::Patch => Method::PATCH,
+        Verb::Delete => Method::DELETE,
+    }
+}
+
+fn served(route: &Arc<Route>, method: Method) -> actix_web::Route {
+    let route = route.clone();
+    web::method(method)
+        .to(move |request, payload, api| answer(route.clone(), request, payload, api))
+}
+
+async fn answer(
+    route: Arc<Route>,
+    request: HttpRequest,
+    payload: web::Payload,
+    api: web::Data<Api>,
+) -> Result<HttpResponse, Problem> {
+    let caller = admit(route.operation, &request, &api).await?;
+    let call = Call::read(&route, api, caller, request, payload).await?;
+    (route.operation.handler)(call).await
+}
+
+/// Who asks, if they may. Before anything else of the request is looked at.
+async fn admit(operation: &Operation, request: &HttpRequest, api: &Api) -> Result<Caller, Problem> {
+    let need = operation.needs;
+    if need == Need::Nothing {
+        return Ok(Caller::nobody());
+    }
+    // What could not be told of a connection is not its client's gain.
+    let connection = request.conn_data::<Connection>().unwrap_or(&Connection::Anonymous);
+    let header = |name: &str| request.headers().get(name).map(|value| value.to_str().unwrap_or(""));
+    if let Connection::Certified(peer) = connection
+        && own::ROLES.contains(&peer.identity.role)
+        && header("authorization").is_none()
+    {
+        return own::admit(operation.id, peer, request, api).await;
+    }
+    let claim = Claim::read(connection, header)?;
+    let caller = access::identify(&api.scheduler, claim, wanted(request)).await?;
+    caller.may(need)?;
+    Ok(caller)
+}
+
+/// How new an answer must be. An operation that knows no such parameter refuses it later.
+fn wanted(request: &HttpRequest) -> Consistency {
+    let mut query = form_urlencoded::parse(request.query_string().as_bytes());
+    match query.any(|(name, value)| name == "consistency" && value == "stale") {
+        true => Consistency::Stale,
+        false => Consistency::Linearizable,
+    }
+}
+
+/// The methods that a path knows.
+fn allow(routes: &[Arc<Route>]) -> String {
+    let mut names: Vec<&str> = routes.iter().map(|route| route.operation.verb.name()).collect();
+    if names.contains(&"GET") {
+        names.push("HEAD");
+    }
+    names.push("OPTIONS");
+    names.join(", ")
+}
+
+fn other_method(request: &HttpRequest, allow: &str) -> HttpResponse {
+    let mut response = if request.method() == Method::OPTIONS {
+        HttpResponse::NoContent().finish()
+    } else {
+        let detail = format!("{} is not known here; there are: {allow}", request.method());
+        Problem::new(Kind::MethodNotAllowed, detail).error_response()
+    };
+    if let Ok(value) = HeaderValue::from_str(allow) {
+        response.headers_mut().insert(ALLOW, value);
+    }
+    response
+}

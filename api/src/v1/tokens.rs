@@ -1,0 +1,162 @@
+//! Tokens: made, listed, revoked. A secret is answered once, and kept nowhere.
+
+use super::call::Call;
+use super::clusters::gone;
+use super::errors::{Kind, Problem};
+use super::operation::{Answer, Body, Content, Link, Operation, Verb, handler, schema_of};
+use super::page::{Page, revision};
+use super::parameter::{LIST, Parameter, fields};
+use super::wish::{Wish, done, located, newest, reading, shown};
+use super::{lookup, show};
+use crate::access::Need;
+use actix_web::HttpResponse;
+use actix_web::http::StatusCode;
+use berth_model::auth::token::{JoinToken, Joiner};
+use berth_model::command::{CommandBody, NewToken};
+use berth_model::view::{GrantView, ListView, NewTokenView, TokenRequest, TokenView, bounds};
+use berth_model::{Access, Credential, EndpointId, Grant};
+
+const NAME: Parameter = Parameter::path("token", bounds::NAME, "Name or id of a token.", "spare");
+
+pub const OPERATIONS: &[Operation] = &[
+    Operation {
+        verb: Verb::Get,
+        path: "/v1/tokens",
+        id: "listTokens",
+        needs: Need::Cell(Access::Admin),
+        tag: "tokens",
+        summary: "Tokens without their secrets, page by page.",
+        parameters: &[LIST, &[fields(schema_of::<TokenView>)]],
+        body: None,
+        answers: &[Answer {
+            status: 200,
+            summary: "A page of tokens.",
+            content: &[Content::Json(schema_of::<ListView<TokenView>>)],
+            etag: true,
+        }],
+        problems: &[],
+        links: &[],
+        handler: handler!(list),
+    },
+    Operation {
+        verb: Verb::Post,
+        path: "/v1/tokens",
+        id: "createToken",
+        needs: Need::Cell(Access::Admin),
+        tag: "tokens",
+        summary: "Makes a token, and shows its secret this once.",
+        // No idempotency key: the answer to a repeated request could not hold the secret again.
+        parameters: &[],
+        body: Some(Body {
+            schema: schema_of::<TokenRequest>,
+            required: true,
+            example: r#"{"name": "ci", "grant": {"kind": "api", "role": "operator"},
+                         "endpoint": "default", "lifetime_seconds": 86400}"#,
+        }),
+        answers: &[Answer {
+            status: 201,
+            summary: "The new token and its secret.",
+            content: &[Content::Json(schema_of::<NewTokenView>)],
+            etag: true,
+        }],
+        problems: &[Kind::NotFound, Kind::NameTaken, Kind::Contradiction, Kind::Unconfirmed],
+        links: &[Link {
+            status: 201,
+            to: "deleteToken",
+            parameter: "token",
+            from: "$response.body#/id",
+        }],
+        handler: handler!(create),
+    },
+    Operation {
+        verb: Verb::Delete,
+        path: "/v1/tokens/{token}",
+        id: "deleteToken",
+        needs: Need::Cell(Access::Admin),
+        tag: "tokens",
+        summary: "Revokes a token: from now on every replica refuses it.",
+        parameters: &[&[NAME]],
+        body: None,
+        answers: &[Answer { status: 204, summary: "It is gone.", content: &[], etag: false }],
+        problems: &[Kind::Unconfirmed],
+        links: &[],
+        handler: handler!(revoke),
+    },
+];
+
+async fn list(call: Call) -> Result<HttpResponse, Problem> {
+    let reading = reading(&call).await?;
+    let fleet = &reading.fleet;
+    let list = Page::read(&call, fleet)?.of(
+        fleet,
+        fleet.tokens(),
+        |token| token.id.to_string(),
+        |token| &token.meta.labels,
+        |token| show::token(fleet, token),
+    );
+    Ok(shown(&call, &reading, &list.revision.0, &list))
+}
+
+async fn create(call: Call) -> Result<HttpResponse, Problem> {
+    let wish = Wish::read(&call);
+    let wanted: TokenRequest = call.body()?;
+    let reading = reading(&call).await?;
+    let endpoint = lookup::owner(&reading.fleet, wanted.endpoint.as_deref())?;
+    let grant = granted(&wanted.grant, endpoint)?;
+    let credential = Credential::random(&mut rand::rng());
+    let secret = match &grant {
+        Grant::Api(_) => credential.reveal(),
+        Grant::Join { .. } => {
+            JoinToken { authority: call.api.tls.pin().0, credential: credential.clone() }.reveal()
+        }
+    };
+    let id = credential.id();
+    let new = NewToken {
+        id,
+        name: wanted.name,
+        endpoint,
+        grant,
+        digest: credential.digest(),
+        lifetime_ms: wanted.lifetime_seconds.map(|seconds| seconds * 1000),
+    };
+    let api = &call.api;
+    let create = CommandBody::CreateToken(Box::new(new));
+    wish.submit(api, EndpointId::SYSTEM, "create token", create).await?;
+    tracing::info!(token = %id, by = ?wish.principal, "a token was made");
+    let fleet = newest(api);
+    let token = fleet.token(id).ok_or_else(|| gone("token"))?;
+    let view = NewTokenView { token: show::token(&fleet, token), secret };
+    let etag = revision(&fleet, token.meta.modified);
+    Ok(located(done(StatusCode::CREATED, &etag.0, &view), &format!("/v1/tokens/{id}")))
+}
+
+fn granted(wanted: &GrantView, endpoint: EndpointId) -> Result<Grant, Problem> {
+    let contradiction =
+        |at: &str, detail: &str| Err(Problem::new(Kind::Contradiction, detail).at(at.to_owned()));
+    let (process, left) = match wanted {
+        GrantView::Api { role } => return Ok(Grant::Api(*role)),
+        GrantView::JoinNode { host: None, uses } => (Joiner::NewHost, *uses),
+        GrantView::JoinNode { host: Some(host), uses: 1 } => match host.parse() {
+            Ok(host) => (Joiner::Host(host), 1),
+            Err(_) => return contradiction("grant.host", "grant.host: it is no id of a host"),
+        },
+        GrantView::JoinNode { host: Some(_), .. } => {
+            return contradiction("grant.uses", "grant.uses: one host joins once");
+        }
+        GrantView::JoinScheduler { replica } => (Joiner::Replica(*replica), 1),
+    };
+    if endpoint != EndpointId::SYSTEM {
+        return contradiction("endpoint", "endpoint: machines join the cell, not an endpoint");
+    }
+    Ok(Grant::Join { process, left })
+}
+
+async fn revoke(call: Call) -> Result<HttpResponse, Problem> {
+    let wish = Wish::read(&call);
+    let reading = reading(&call).await?;
+    let id = lookup::token(&reading.fleet, call.path("token"))?.id;
+    let revoke = CommandBody::RevokeToken { id };
+    wish.submit(&call.api, EndpointId::SYSTEM, "revoke token", revoke).await?;
+    tracing::info!(token = %id, by = ?wish.principal, "a token was revoked");
+    Ok(HttpResponse::NoContent().finish())
+}

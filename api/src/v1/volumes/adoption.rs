@@ -1,0 +1,223 @@
+//! Volumes that lie on a datastore and that the cell does not know: found by a node, and recorded.
+//!
+//! Promises: what is adopted keeps its id, its labels and the epoch of whoever wrote it last, so that a
+//! start in another cell that still knows it is found out. Does not: touch any file.
+
+use crate::streams::{Piece, StreamError};
+use crate::v1::call::Call;
+use crate::v1::errors::{Kind, Problem};
+use crate::v1::page::revision;
+use crate::v1::wish::{Wish, done, newest, reading};
+use crate::v1::{Api, lookup, show};
+use actix_web::HttpResponse;
+use actix_web::http::StatusCode;
+use berth_model::command::{CommandBody, NewVolume};
+use berth_model::stream::{StreamRequest, VolumeAsk};
+use berth_model::view::{ListView, VolumeAdoption};
+use berth_model::volume::StorePlace;
+use berth_model::{Datastore, EndpointId, Host, HostState, Volume, VolumePlace};
+use berth_scheduler::Fleet;
+use berth_wire::codec;
+use serde::de::DeserializeOwned;
+
+/// Of what one node may tell of one folder, in bytes.
+const FOUND_MAX: usize = 64 << 20;
+
+pub async fn adopt(call: Call) -> Result<HttpResponse, Problem> {
+    let wish = Wish::read(&call);
+    let VolumeAdoption { endpoint, store: label, volume: wanted } = call.body()?;
+    let reading = reading(&call).await?;
+    let fleet = &reading.fleet;
+    let endpoint = lookup::endpoint(fleet, &endpoint)?;
+    let store = lookup::volume_store(fleet, endpoint, &label)?;
+    let api = &call.api;
+    let mut found = search(api, fleet, &store.place).await?;
+    let step = |volume: &Volume| format!("adopt {}", volume.id);
+    // What this very request has adopted before is adopted again, which changes nothing.
+    found.retain(|volume| fleet.volume(volume.id).is_none() || wish.has_done(fleet, &step(volume)));
+    if let Some(wanted) = &wanted {
+        found = named(found, wanted)?;
+    }
+    let mut adopted = Vec::new();
+    for volume in found {
+        let (id, name, this) = (volume.id, volume.name.clone(), step(&volume));
+        // Those before it may have its name.
+        let new = record(&newest(api), endpoint.id, &label, volume);
+        let create = CommandBody::CreateVolume(Box::new(new));
+        wish.submit(api, endpoint.id, &this, create).await.map_err(|problem| Problem {
+            detail: format!("{id}, which was `{name}`, was not adopted: {}", problem.detail),
+            ..problem
+        })?;
+        adopted.push(id);
+    }
+    let fleet = newest(api);
+    let volumes = adopted.into_iter().filter_map(|id| fleet.volume(id));
+    let list = ListView {
+        cell: show::cell_name(&fleet),
+        revision: revision(&fleet, fleet.index()),
+        items: volumes.map(|volume| show::volume(&fleet, volume)).collect(),
+        next: None,
+    };
+    Ok(done(StatusCode::OK, &list.revision.0, &list))
+}
+
+/// The one that had this name or id.
+fn named(mut found: Vec<Volume>, wanted: &str) -> Result<Vec<Volume>, Problem> {
+    found.retain(|volume| volume.name == wanted || volume.id.to_string() == wanted);
+    let ids: Vec<String> = found.iter().map(|volume| volume.id.to_string()).collect();
+    match ids.as_slice() {
+        [_] => Ok(found),
+        [] => {
+            let detail = format!("no volume `{wanted}` lies there that the cell does not know");
+            Err(Problem::not_found(detail))
+        }
+        several => {
+            let ids = several.join(", ");
+            let detail = format!("several there had the name `{wanted}`; write an id: {ids}");
+            Err(Problem::new(Kind::Ambiguous, detail))
+        }
+    }
+}
+
+/// The same volume in this cell. It is nobody's to remove with a container that is not here.
+fn record(fleet: &Fleet, owner: EndpointId, label: &str, found: Volume) -> NewVolume {
+    let other = fleet.volume_named(owner, &found.name).filter(|other| other.id != found.id);
+    NewVolume {
+        id: found.id,
+        name: if other.is_some() { format!("found-{}", found.id) } else { found.name },
+        store: label.to_owned(),
+        place: found.place,
+        size: found.size,
+        options: found.options,
+        labels: found.meta.labels,
+        anonymous: false,
+        epoch: Some(found.epoch),
+        snapshots: found.snapshots,
+    }
+}
+
+/// All volumes in a store's folder, in this cell's words for where that is.
+async fn search(api: &Api, fleet: &Fleet, place: &StorePlace) -> Result<Vec<Volume>, Problem> {
+    let (datastores, folder): (Vec<&Datastore>, _) = match place {
+        StorePlace::Datastore { datastore, folder } => {
+            (fleet.datastore(*datastore).into_iter().collect(), folder)
+        }
+        StorePlace::Class { class, folder } => {
+            (fleet.datastores().filter(|datastore| datastore.class == *class).collect(), folder)
+        }
+        StorePlace::Nfs(_) => {
+            let detail = "the store is on NFS, where `docker volume create` takes the directory of that \
+                          name with all that is in it";
+            return Err(Problem::new(Kind::NotSupported, detail));
+        }
+    };
+    let mut all = Vec::new();
+    for datastore in datastores {
+        let failed = |reason: String| {
+            let detail = format!("datastore {} was not searched: {reason}", datastore.name);
+            Problem::new(Kind::Conflict, detail)
+        };
+        let found = find(api, fleet, datastore, folder).await.map_err(failed)?;
+        let here = VolumePlace::Disk { datastore: datastore.id, folder: folder.clone() };
+        all.extend(found.into_iter().map(|volume| Volume { place: here.clone(), ..volume }));
+    }
+    Ok(all)
+}
+
+/// What a node finds in one folder, or why none did.
+pub async fn find(
+    api: &Api,
+    fleet: &Fleet,
+    datastore: &Datastore,
+    folder: &str,
+) -> Result<Vec<Volume>, String> {
+    let host = fleet.hosts().find(|host| can_search(host, datastore));
+    let host = host.ok_or("no connected host reaches it")?;
+    let (datastore, folder) = (datastore.id, folder.to_owned());
+    let request = StreamRequest::Volumes { datastore, folder, ask: VolumeAsk::Find };
+    ask(api, host, request).await.map_err(|error| error.to_string())
+}
+
+fn can_search(host: &Host, datastore: &Datastore) -> bool {
+    is_connected(host)
+        && host.facts.datastores.contains_key(&datastore.id)
+        && host.facts.knows_volumes()
+}
+
+pub fn is_connected(host: &Host) -> bool {
+    matches!(host.state, HostState::Connected { .. })
+}
+
+/// What a node answers in pieces, whole.
+pub async fn ask<T: DeserializeOwned>(
+    api: &Api,
+    host: &Host,
+    request: StreamRequest,
+) -> Result<T, StreamError> {
+    let (_open, mut receiver) = api.nodes().open(host, request).await?.split();
+    let confused = || StreamError::Confused(host.facts.name.clone());
+    let mut told = Vec::new();
+    while let Some(piece) = receiver.next().await? {
+        let Piece::Output { data, .. } = piece else { return Err(confused()) };
+        if told.len() + data.len() > FOUND_MAX {
+            return Err(confused());
+        }
+        told.extend_from_slice(&data);
+    }
+    codec::decode(&told, FOUND_MAX).map_err(|_| confused())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use berth_model::{
+        Bytes, DatastoreId, Epoch, Meta, Timestamp, VolumeId, VolumeSnapshot, VolumeState,
+    };
+    use std::collections::BTreeMap;
+
+    fn lying(number: u8, name: &str) -> Volume {
+        let datastore = DatastoreId::from_bytes([1; 16]);
+        Volume {
+            id: VolumeId::from_bytes([number; 16]),
+            name: name.to_owned(),
+            store: "old".to_owned(),
+            place: VolumePlace::Disk { datastore, folder: "main".to_owned() },
+            size: Bytes::gib(1),
+            options: BTreeMap::new(),
+            anonymous: true,
+            state: VolumeState::Planned,
+            epoch: Epoch(7),
+            snapshots: vec![VolumeSnapshot { name: "before".to_owned(), taken_at: Timestamp(2) }],
+            backups: BTreeMap::new(),
+            job: None,
+            meta: Meta {
+                endpoint: EndpointId::from_bytes([2; 16]),
+                created: 1,
+                modified: 1,
+                created_at: Timestamp(1),
+                labels: [("app".to_owned(), "db".to_owned())].into(),
+            },
+        }
+    }
+
+    #[test]
+    fn one_of_several_is_named_by_its_id() {
+        let there = || vec![lying(1, "data"), lying(2, "data"), lying(3, "logs")];
+        assert_eq!(named(there(), "logs").unwrap(), [lying(3, "logs")]);
+        let id = lying(2, "data").id.to_string();
+        assert_eq!(named(there(), &id).unwrap(), [lying(2, "data")]);
+        let ambiguous = named(there(), "data").unwrap_err();
+        assert!(ambiguous.kind == Kind::Ambiguous && ambiguous.detail.contains(&id), "{ambiguous}");
+        assert_eq!(named(there(), "cache").unwrap_err().kind, Kind::NotFound);
+    }
+
+    #[test]
+    fn what_is_adopted_keeps_its_epoch_and_goes_with_no_container() {
+        let owner = EndpointId::from_bytes([3; 16]);
+        let new = record(&Fleet::default(), owner, "fast", lying(1, "data"));
+        assert_eq!((new.name.as_str(), new.store.as_str()), ("data", "fast"));
+        assert_eq!((new.epoch, new.anonymous), (Some(Epoch(7)), false));
+        assert_eq!(new.labels, lying(1, "data").meta.labels);
+        assert_eq!(new.snapshots, lying(1, "data").snapshots);
+    }
+}

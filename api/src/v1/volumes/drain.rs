@@ -1,0 +1,273 @@
+//! The drain of a datastore: nothing new comes there, its volumes move elsewhere, and whatever stays is told.
+//!
+//! Promises: a volume whose destination is chosen here goes where each host of before reaches it, so that no
+//! container loses a place. Does not: wait for the moves, or keep any state of its own.
+
+use super::adoption::find;
+use super::jobs::movable;
+use crate::access::Need;
+use crate::v1::call::Call;
+use crate::v1::errors::{Kind, Problem};
+use crate::v1::operation::{Answer, Body, Content, Operation, Verb, handler, schema_of};
+use crate::v1::parameter::{Parameter, WRITE};
+use crate::v1::wish::{Wish, newest, reading};
+use crate::v1::{Api, lookup, show};
+use actix_web::HttpResponse;
+use berth_model::command::CommandBody;
+use berth_model::view::{DrainRequest, DrainView, DrainedVolumeView, bounds};
+use berth_model::volume::StorePlace;
+use berth_model::{
+    Access, Bytes, Datastore, DatastoreId, EndpointId, JobState, VmState, Volume, VolumeId,
+    VolumePlace, VolumeState, VolumeWork,
+};
+use berth_scheduler::Fleet;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// One that no other example needs.
+const NAME: Parameter =
+    Parameter::path("datastore", bounds::NAME, "Name or id of a datastore.", "spare");
+
+const LEFT: Answer = Answer {
+    status: 200,
+    summary: "What is there, and where it goes or why it stays.",
+    content: &[Content::Json(schema_of::<DrainView>)],
+    etag: false,
+};
+
+pub const OPERATIONS: &[Operation] = &[
+    Operation {
+        verb: Verb::Get,
+        path: "/v1/datastores/{datastore}/drain",
+        id: "getDrain",
+        needs: Need::Cell(Access::Viewer),
+        tag: "datastores",
+        summary: "Tells what lies on a datastore.",
+        parameters: &[&[NAME]],
+        body: None,
+        answers: &[LEFT],
+        problems: &[Kind::Conflict],
+        links: &[],
+        handler: handler!(get),
+    },
+    Operation {
+        verb: Verb::Post,
+        path: "/v1/datastores/{datastore}/drain",
+        id: "drainDatastore",
+        needs: Need::Cell(Access::Operator),
+        tag: "datastores",
+        summary: "Begins a datastore's maintenance, and moves its volumes elsewhere.",
+        parameters: &[&[NAME], WRITE],
+        body: Some(Body { schema: schema_of::<DrainRequest>, required: false, example: "{}" }),
+        answers: &[LEFT],
+        problems: &[Kind::Conflict, Kind::Contradiction, Kind::LowSpace],
+        links: &[],
+        handler: handler!(begin),
+    },
+];
+
+async fn get(call: Call) -> Result<HttpResponse, Problem> {
+    let reading = reading(&call).await?;
+    let datastore = lookup::datastore(&reading.fleet, call.path("datastore"))?;
+    let unknown = unknown(&call.api, &reading.fleet, datastore).await?;
+    let view = left(&newest(&call.api), datastore.id, &BTreeMap::new(), unknown);
+    Ok(HttpResponse::Ok().json(&view))
+}
+
+async fn begin(call: Call) -> Result<HttpResponse, Problem> {
+    let wish = Wish::read(&call);
+    let DrainRequest { to } = call.body_or_default()?;
+    let reading = reading(&call).await?;
+    let (api, fleet) = (&call.api, &reading.fleet);
+    let datastore = lookup::datastore(fleet, call.path("datastore"))?;
+    let to = to.map(|name| lookup::datastore(fleet, &name)).transpose()?.map(|to| to.id);
+    let from = datastore.id;
+    if to == Some(from) {
+        let detail = "to: this is the datastore that is to be empty";
+        return Err(Problem::new(Kind::Contradiction, detail).at("to"));
+    }
+    // Before anything begins: where nobody can look, nobody can say what stays.
+    let unknown = unknown(api, fleet, datastore).await?;
+    let shut = CommandBody::SetDatastoreMaintenance { datastore: from, maintenance: true };
+    wish.submit(api, EndpointId::SYSTEM, "drain", shut).await?;
+    let mut refused = BTreeMap::new();
+    for id in to_move(&newest(api), from) {
+        let (fleet, step) = (newest(api), format!("move {id}"));
+        let volume = fleet.volume(id).filter(|_| !wish.has_done(&fleet, &step));
+        let Some(volume) = volume else { continue };
+        let to = match destination(&fleet, volume, to) {
+            Ok(to) => to,
+            Err(reason) => {
+                refused.insert(id, reason);
+                continue;
+            }
+        };
+        let start = CommandBody::StartVolumeJob { id, work: Box::new(VolumeWork::Move { to }) };
+        match wish.submit(api, volume.endpoint(), &step, start).await {
+            Ok(_) => {}
+            // The cell's trouble is no reason of this volume's, and the next would meet it, too.
+            Err(problem) if problem.kind.status() >= Kind::TooMany.status() => return Err(problem),
+            Err(problem) => {
+                refused.insert(id, problem.detail);
+            }
+        }
+    }
+    Ok(HttpResponse::Ok().json(left(&newest(api), from, &refused, unknown)))
+}
+
+/// Volumes that lie there and are not on their way already.
+fn to_move(fleet: &Fleet, from: DatastoreId) -> Vec<VolumeId> {
+    let here = fleet.volumes().filter(|volume| volume.datastore() == Some(from));
+    let stays = here.filter(|volume| {
+        volume.state != VolumeState::Removing
+            && !matches!(volume.work(), Some(VolumeWork::Move { .. }))
+    });
+    stays.map(|volume| volume.id).collect()
+}
+
+/// Where a volume goes, or why it stays.
+fn destination(
+    fleet: &Fleet,
+    volume: &Volume,
+    wanted: Option<DatastoreId>,
+) -> Result<DatastoreId, String> {
+    if let Some(reason) = bound(fleet, volume) {
+        return Err(reason);
+    }
+    let known = |id: DatastoreId| fleet.datastore(id).ok_or("its datastore is not known any more");
+    let to = match (wanted, volume.datastore()) {
+        (Some(to), _) => known(to)?,
+        (None, Some(from)) => roomiest(fleet, known(from)?, volume.charge())?,
+        (None, None) => return Err("it is on NFS".to_owned()),
+    };
+    movable(fleet, volume, to).map(|()| to.id)
+}
+
+/// Of the same class, and reached by all hosts that reach `from`.
+fn roomiest<'a>(
+    fleet: &'a Fleet,
+    from: &Datastore,
+    needed: Bytes,
+) -> Result<&'a Datastore, String> {
+    let fits = |other: &&Datastore| {
+        other.id != from.id
+            && other.class == from.class
+            && from.hosts.is_subset(&other.hosts)
+            && fleet.takes_disks(other)
+            && fleet.free_on_datastore(other) >= needed
+    };
+    let others = fleet.datastores().filter(fits);
+    others.max_by_key(|other| (fleet.free_on_datastore(other), other.id)).ok_or_else(|| {
+        format!(
+            "no other datastore of class {} has room and all of its hosts; name one with --to",
+            from.class
+        )
+    })
+}
+
+/// Snapshots of a disk go along only while nobody has it open.
+fn bound(fleet: &Fleet, volume: &Volume) -> Option<String> {
+    let holder = fleet.volume_users(volume.id).find(|vm| vm.state.holds_volumes())?;
+    let names: Vec<&str> = volume.snapshots.iter().map(|one| one.name.as_str()).collect();
+    (!names.is_empty()).then(|| {
+        format!(
+            "its snapshots {} move only while no container has it; stop {} and drain again",
+            names.join(", "),
+            holder.name
+        )
+    })
+}
+
+/// All that is there, but for what is being removed and goes by itself; `refused` says why volumes stay that
+/// were to move.
+fn left(
+    fleet: &Fleet,
+    datastore: DatastoreId,
+    refused: &BTreeMap<VolumeId, String>,
+    unknown: Vec<String>,
+) -> DrainView {
+    let full = |owner, name: &str| format!("{}/{name}", show::endpoint_name(fleet, owner));
+    let volumes = fleet.volumes().filter(|volume| volume.state != VolumeState::Removing);
+    let volumes = volumes.filter_map(|volume| {
+        let (to, stays) = standing(fleet, volume, datastore)?;
+        Some(DrainedVolumeView {
+            volume: full(volume.endpoint(), &volume.name),
+            to: to.map(|to| show::datastore_name(fleet, to)),
+            stays: refused.get(&volume.id).cloned().or(stays).filter(|_| to.is_none()),
+        })
+    });
+    let vms = fleet.containers().filter(|vm| {
+        vm.datastore == Some(datastore) && !matches!(vm.state, VmState::Removing { .. })
+    });
+    let only_here = BTreeSet::from([datastore]);
+    let images = fleet.images_of(EndpointId::SYSTEM);
+    let images = images.filter(|image| image.datastores == only_here).map(|image| {
+        let id = || format!("sha256:{}", image.id);
+        image.references.first().cloned().unwrap_or_else(id)
+    });
+    DrainView {
+        volumes: volumes.collect(),
+        container_vms: vms.map(|vm| full(vm.endpoint(), &vm.name)).collect(),
+        // Several endpoints may have one.
+        images: images.collect::<BTreeSet<String>>().into_iter().collect(),
+        unknown,
+    }
+}
+
+/// Where a volume goes that has files on the datastore, or why it stays, as far as its record says.
+fn standing(
+    fleet: &Fleet,
+    volume: &Volume,
+    datastore: DatastoreId,
+) -> Option<(Option<DatastoreId>, Option<String>)> {
+    let is_here = volume.datastore() == Some(datastore);
+    match volume.work() {
+        Some(VolumeWork::Move { to }) if is_here => return Some((Some(*to), None)),
+        // It has moved, and its old files are on their way out.
+        Some(VolumeWork::Clear { datastore: old, end: _ }) if *old == datastore => {
+            return Some((volume.datastore(), None));
+        }
+        Some(_) | None => {}
+    }
+    let failed = volume.job.as_ref().and_then(|job| match (&job.work, &job.state) {
+        (VolumeWork::Move { .. }, JobState::Failed { why }) => Some(why.clone()),
+        (_, _) => None,
+    });
+    is_here.then(|| (None, failed.or_else(|| bound(fleet, volume))))
+}
+
+/// Volumes on the datastore that no record has there, looked for in the folders of stores and volumes.
+async fn unknown(api: &Api, fleet: &Fleet, datastore: &Datastore) -> Result<Vec<String>, Problem> {
+    let mut unknown = Vec::new();
+    for folder in folders(fleet, datastore) {
+        let found = find(api, fleet, datastore, &folder).await.map_err(|reason| {
+            let detail = format!("datastore {} was not searched: {reason}", datastore.name);
+            Problem::new(Kind::Conflict, detail)
+        })?;
+        // Some may have been made since.
+        let newest = newest(api);
+        let is_known = |volume: &Volume| {
+            let mut places = newest.volume(volume.id).into_iter().flat_map(Volume::charges);
+            places.any(|(at, _)| at == datastore.id)
+        };
+        let strange = found.iter().filter(|volume| !is_known(volume));
+        unknown.extend(strange.map(|volume| format!("volumes/{folder}/{}", volume.id)));
+    }
+    Ok(unknown)
+}
+
+fn folders(fleet: &Fleet, datastore: &Datastore) -> BTreeSet<String> {
+    let stores = fleet.endpoints().flat_map(|endpoint| fleet.volume_stores(endpoint.id));
+    let of_stores = stores.filter_map(|(_, store)| match &store.place {
+        StorePlace::Datastore { datastore: at, folder } => (*at == datastore.id).then_some(folder),
+        StorePlace::Class { class, folder } => (*class == datastore.class).then_some(folder),
+        StorePlace::Nfs(_) => None,
+    });
+    let of_volumes = fleet.volumes().filter_map(|volume| match &volume.place {
+        VolumePlace::Disk { datastore: at, folder } => (*at == datastore.id).then_some(folder),
+        VolumePlace::Nfs { .. } => None,
+    });
+    of_stores.chain(of_volumes).cloned().collect()
+}
+
+#[cfg(test)]
+mod tests;

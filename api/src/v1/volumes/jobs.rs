@@ -1,0 +1,319 @@
+//! Jobs of volumes: begun and ended here, done by nodes. And the backups that some of them leave.
+//!
+//! Promises: what no host can do is refused with what is in the way. The fleet holds the rest against its
+//! records.
+
+use super::adoption::{ask, is_connected};
+use super::{NAME, ONE};
+use crate::access::Need;
+use crate::clock;
+use crate::controllers::volume_schedules::name_at;
+use crate::v1::call::Call;
+use crate::v1::clusters::gone;
+use crate::v1::errors::{Kind, Problem};
+use crate::v1::operation::{Answer, Body, Content, Operation, Verb, handler, schema_of};
+use crate::v1::page::revision;
+use crate::v1::parameter::{Parameter, WRITE, named};
+use crate::v1::wish::{Wish, done, newest, reading};
+use crate::v1::{lookup, show};
+use actix_web::HttpResponse;
+use actix_web::http::StatusCode;
+use berth_model::command::CommandBody;
+use berth_model::stream::StreamRequest;
+use berth_model::view::{BackupView, ListView, VolumeJobRequest, bounds};
+use berth_model::volume::{MANUAL, is_by_hand};
+use berth_model::{
+    Access, ContainerVm, Datastore, EndpointId, Host, JobReport, JobState, Volume, VolumeId,
+    VolumeJob, VolumeWork,
+};
+use berth_scheduler::Fleet;
+
+const ENDPOINT: Parameter =
+    Parameter::path("endpoint", bounds::NAME, "Name or id of an endpoint.", "default");
+
+/// These tell the command from others of a request.
+const BEGIN: &str = "start volume job";
+const CANCEL: &str = "cancel volume job";
+
+pub const OPERATIONS: &[Operation] = &[
+    Operation {
+        verb: Verb::Post,
+        path: "/v1/volumes/{volume}/jobs",
+        id: "startVolumeJob",
+        needs: Need::Endpoint(Access::Operator),
+        tag: "volumes",
+        summary: "Begins a snapshot, backup, restore or move of a volume, one at a time.",
+        parameters: &[&[NAME], WRITE],
+        body: Some(Body {
+            schema: schema_of::<VolumeJobRequest>,
+            required: true,
+            example: r#"{"kind": "snapshot"}"#,
+        }),
+        answers: &[Answer { summary: "The volume, with its job.", ..ONE }],
+        problems: &[
+            Kind::Ambiguous,
+            Kind::Conflict,
+            Kind::Contradiction,
+            Kind::InUse,
+            Kind::NameTaken,
+            Kind::QuotaExceeded,
+            Kind::LowSpace,
+        ],
+        links: &[],
+        handler: handler!(start),
+    },
+    Operation {
+        verb: Verb::Delete,
+        path: "/v1/volumes/{volume}/jobs",
+        id: "cancelVolumeJob",
+        needs: Need::Endpoint(Access::Operator),
+        tag: "volumes",
+        summary: "Wants what is being done to a volume to end. Its job tells whether it was too late.",
+        parameters: &[&[NAME], WRITE],
+        body: None,
+        answers: &[Answer { summary: "The volume, with its job.", ..ONE }],
+        problems: &[Kind::Ambiguous, Kind::Conflict],
+        links: &[],
+        handler: handler!(cancel),
+    },
+    Operation {
+        verb: Verb::Get,
+        path: "/v1/endpoints/{endpoint}/backups",
+        id: "listBackups",
+        needs: Need::Endpoint(Access::Viewer),
+        tag: "volumes",
+        summary: "Backups of an endpoint's volumes in one backup store, all of them.",
+        parameters: &[&[ENDPOINT, named("store", "The backup store; it must be named.", "vault")]],
+        body: None,
+        answers: &[Answer {
+            status: 200,
+            summary: "The backups.",
+            content: &[Content::Json(schema_of::<ListView<BackupView>>)],
+            etag: false,
+        }],
+        problems: &[Kind::Conflict, Kind::Contradiction],
+        links: &[],
+        handler: handler!(backups),
+    },
+];
+
+async fn start(call: Call) -> Result<HttpResponse, Problem> {
+    let wish = Wish::read(&call);
+    let wanted: VolumeJobRequest = call.body()?;
+    if matches!(wanted, VolumeJobRequest::Move { .. }) {
+        // Where its volumes lie is not an endpoint's to say.
+        call.caller.may(Need::Cell(Access::Operator))?;
+    }
+    if let VolumeJobRequest::DropBackup { backup, .. } = &wanted
+        && !is_by_hand(backup)
+    {
+        // What schedules of the cell keep for an endpoint outlasts a theft of its token.
+        call.caller.may(Need::Cell(Access::Operator))?;
+    }
+    let is_unnamed = matches!(
+        wanted,
+        VolumeJobRequest::Snapshot { name: None } | VolumeJobRequest::BackUp { .. }
+    );
+    let reading = reading(&call).await?;
+    let fleet = &reading.fleet;
+    let volume = lookup::volume(&call.caller, fleet, call.path("volume"))?;
+    let (id, owner) = (volume.id, volume.endpoint());
+    let has_begun = wish.has_done(fleet, BEGIN);
+    let work = work(fleet, wanted)?;
+    if !has_begun {
+        possible(fleet, volume, &work).map_err(|reason| Problem::new(Kind::Conflict, reason))?;
+    }
+    // A name that is made up tells the time: sent again, the same request would be another.
+    if !(has_begun && is_unnamed) {
+        let start = CommandBody::StartVolumeJob { id, work: Box::new(work) };
+        wish.submit(&call.api, owner, BEGIN, start).await?;
+    }
+    answer(&call, id)
+}
+
+fn work(fleet: &Fleet, wanted: VolumeJobRequest) -> Result<VolumeWork, Problem> {
+    let made_up = || name_at(MANUAL, clock::now());
+    Ok(match wanted {
+        VolumeJobRequest::Snapshot { name } => {
+            VolumeWork::Snapshot { name: name.unwrap_or_else(made_up), keep: 0 }
+        }
+        VolumeJobRequest::DropSnapshot { name } => VolumeWork::DropSnapshot { name },
+        VolumeJobRequest::BackUp { store } => {
+            VolumeWork::BackUp { store, name: made_up(), keep: 0 }
+        }
+        VolumeJobRequest::Revert { snapshot } => VolumeWork::Revert { snapshot },
+        VolumeJobRequest::Restore { store, backup } => VolumeWork::Restore { store, backup },
+        VolumeJobRequest::Verify { store, backup } => VolumeWork::Verify { store, backup },
+        VolumeJobRequest::DropBackup { store, backup } => VolumeWork::DropBackup { store, backup },
+        VolumeJobRequest::Move { datastore } => {
+            VolumeWork::Move { to: lookup::datastore(fleet, &datastore)?.id }
+        }
+    })
+}
+
+async fn cancel(call: Call) -> Result<HttpResponse, Problem> {
+    let wish = Wish::read(&call);
+    let reading = reading(&call).await?;
+    let volume = lookup::volume(&call.caller, &reading.fleet, call.path("volume"))?;
+    let (id, owner) = (volume.id, volume.endpoint());
+    let goes_on = |job: &&VolumeJob| job.state.goes_on() && !wish.has_done(&reading.fleet, CANCEL);
+    if let Some(job) = volume.job.as_ref().filter(goes_on) {
+        let clears = matches!(job.work, VolumeWork::Clear { .. });
+        if clears || matches!(job.work, VolumeWork::Move { .. }) {
+            // Who may not begin a move may not keep a datastore from being emptied either.
+            call.caller.may(Need::Cell(Access::Operator))?;
+        }
+        // The fleet ends no clean-up for an endpoint: a moment ago it was the move, and that was meant.
+        let by = if clears { EndpointId::SYSTEM } else { owner };
+        let report = Box::new(JobReport { state: JobState::Cancelled, snapshots: None });
+        let tell = CommandBody::TellVolumeJob { id, since: job.since, report };
+        wish.submit(&call.api, by, CANCEL, tell).await?;
+    }
+    answer(&call, id)
+}
+
+fn answer(call: &Call, id: VolumeId) -> Result<HttpResponse, Problem> {
+    let fleet = newest(&call.api);
+    let volume = fleet.volume(id).ok_or_else(|| gone("volume"))?;
+    let etag = revision(&fleet, fleet.index());
+    Ok(done(StatusCode::OK, &etag.0, &show::volume(&fleet, volume)))
+}
+
+async fn backups(call: Call) -> Result<HttpResponse, Problem> {
+    let reading = reading(&call).await?;
+    let fleet = &reading.fleet;
+    let endpoint = lookup::asked_owner(&call, fleet)?;
+    let unnamed = || Problem::new(Kind::Contradiction, "store: name a backup store");
+    let store = call.text("store").ok_or_else(unnamed)?.to_owned();
+    let conflict = |reason: String| Problem::new(Kind::Conflict, reason);
+    let host = hosts_with(fleet, &store).next().ok_or_else(|| conflict(no_store(&store)))?;
+    let request = StreamRequest::Backups { store, endpoint };
+    let found: Result<Vec<String>, _> = ask(&call.api, host, request).await;
+    let found = found.map_err(|error| conflict(error.to_string()))?;
+    let list = ListView {
+        cell: show::cell_name(fleet),
+        revision: revision(fleet, fleet.index()),
+        items: found.into_iter().map(|backup| BackupView { backup }).collect(),
+        next: None,
+    };
+    Ok(HttpResponse::Ok().json(&list))
+}
+
+/// Whether there is a host that can do it; else what is in the way.
+fn possible(fleet: &Fleet, volume: &Volume, work: &VolumeWork) -> Result<(), String> {
+    match work {
+        VolumeWork::Move { to } => match fleet.datastore(*to) {
+            Some(to) => movable(fleet, volume, to),
+            None => Ok(()),
+        },
+        VolumeWork::BackUp { store, .. } | VolumeWork::Restore { store, .. } => {
+            storable(fleet, volume, store)
+        }
+        VolumeWork::DropBackup { store, .. } => reachable(fleet, volume, store),
+        VolumeWork::Verify { store, .. } => match hosts_with(fleet, store).next() {
+            Some(_) => Ok(()),
+            None => Err(no_store(store)),
+        },
+        VolumeWork::Snapshot { .. }
+        | VolumeWork::DropSnapshot { .. }
+        | VolumeWork::Revert { .. }
+        | VolumeWork::Clear { .. } => Ok(()),
+    }
+}
+
+/// A host must reach both datastores: that of who writes the volume, if somebody does. And each of its
+/// container VMs must find a host afterwards that reaches all of its disks.
+pub fn movable(fleet: &Fleet, volume: &Volume, to: &Datastore) -> Result<(), String> {
+    // What is on NFS the fleet refuses.
+    let Some(from) = volume.datastore().and_then(|id| fleet.datastore(id)) else { return Ok(()) };
+    if from.hosts.is_disjoint(&to.hosts) {
+        return Err(format!(
+            "no host reaches both {} and {}; back volume {} up and restore it there",
+            from.name, to.name, volume.name
+        ));
+    }
+    if let Some((vm, host)) = writer(fleet, volume)
+        && !to.hosts.contains(&host.id)
+    {
+        return Err(format!(
+            "host {}, where container {} has the volume, does not reach {}; stop it, or move to another",
+            host.facts.name, vm.name, to.name
+        ));
+    }
+    for vm in fleet.volume_users(volume.id) {
+        let mut hosts = (*to.hosts).clone();
+        for (disk, at) in disks_beside(fleet, vm, volume.id) {
+            hosts.retain(|host| at.hosts.contains(host));
+            if hosts.is_empty() {
+                return Err(format!(
+                    "container {} also needs {disk} on {}, and no host reaches that and {}",
+                    vm.name, at.name, to.name
+                ));
+            }
+        }
+    }
+    Ok(())
+}
+
+/// The other disks of a container VM, and where each lies.
+fn disks_beside<'a>(
+    fleet: &'a Fleet,
+    vm: &ContainerVm,
+    volume: VolumeId,
+) -> Vec<(&'a str, &'a Datastore)> {
+    let own = vm.datastore.map(|at| ("its own disk", at));
+    let others = vm.spec.mounted().into_keys().filter(|id| *id != volume);
+    let others = others.filter_map(|id| {
+        let other = fleet.volume(id)?;
+        Some((other.name.as_str(), other.datastore()?))
+    });
+    let disks = own.into_iter().chain(others);
+    disks.filter_map(|(disk, at)| Some((disk, fleet.datastore(at)?))).collect()
+}
+
+fn storable(fleet: &Fleet, volume: &Volume, store: &str) -> Result<(), String> {
+    if let Some((vm, host)) = writer(fleet, volume)
+        && !host.facts.has_backup_store(store)
+    {
+        return Err(format!(
+            "host {}, where container {} has the volume, has no backup store {store}; name it in the \
+             nodes' configuration",
+            host.facts.name, vm.name
+        ));
+    }
+    reachable(fleet, volume, store)
+}
+
+/// Whether a host has both the backup store and the volume's datastore.
+fn reachable(fleet: &Fleet, volume: &Volume, store: &str) -> Result<(), String> {
+    let mut hosts = hosts_with(fleet, store).peekable();
+    if hosts.peek().is_none() {
+        return Err(no_store(store));
+    }
+    let datastore = volume.datastore().and_then(|id| fleet.datastore(id));
+    match datastore {
+        Some(at) if !hosts.any(|host| at.hosts.contains(&host.id)) => Err(format!(
+            "no connected host with backup store {store} reaches {}; name it in the configuration of \
+             nodes that do",
+            at.name
+        )),
+        Some(_) | None => Ok(()),
+    }
+}
+
+/// Who writes the volume, and on which host.
+fn writer<'a>(fleet: &'a Fleet, volume: &Volume) -> Option<(&'a ContainerVm, &'a Host)> {
+    fleet.volume_users(volume.id).find_map(|vm| {
+        let (host, _) = vm.state.charged()?;
+        let writes = vm.spec.mounted().get(&volume.id) == Some(&true);
+        fleet.host(host).filter(|_| writes).map(|host| (vm, host))
+    })
+}
+
+fn hosts_with<'a>(fleet: &'a Fleet, store: &str) -> impl Iterator<Item = &'a Host> {
+    fleet.hosts().filter(move |host| is_connected(host) && host.facts.has_backup_store(store))
+}
+
+fn no_store(store: &str) -> String {
+    format!("no connected host has a backup store {store}; name it in the nodes' configuration")
+}

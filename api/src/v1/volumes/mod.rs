@@ -1,0 +1,219 @@
+//! Volumes: shown, grown, labelled, forgotten, adopted, and what is done to them that takes time. Clients make
+//! and remove them through the Docker endpoint.
+
+mod adoption;
+pub mod drain;
+pub mod jobs;
+
+use super::call::Call;
+use super::clusters::gone;
+use super::errors::{Kind, Problem};
+use super::operation::{Answer, Body, Content, Operation, Verb, handler, schema_of};
+use super::page::{Page, revision};
+use super::parameter::{CHANGE, LIST, Parameter, READ, WRITE, fields, named};
+use super::wish::{Wish, condition, done, newest, reading, shown};
+use super::{lookup, show};
+use crate::access::Need;
+use crate::translate::volume::CAPACITY_LABEL;
+use actix_web::HttpResponse;
+use actix_web::http::StatusCode;
+use berth_model::command::CommandBody;
+use berth_model::event::Subject;
+use berth_model::view::{ListView, VolumeAdoption, VolumeChange, VolumeView};
+use berth_model::{Access, Bytes, EndpointId};
+
+const PATTERN: &str = "^([A-Za-z0-9][A-Za-z0-9_.-]*/)?[A-Za-z0-9][A-Za-z0-9_.-]*$";
+const SUMMARY: &str = "Id, name, or `endpoint/name` where the name is not unique.";
+
+const NAME: Parameter = Parameter::path("volume", PATTERN, SUMMARY, "data");
+/// One that nobody mounts, so that the example can be tried.
+const SPARE: Parameter = Parameter::path("volume", PATTERN, SUMMARY, "spare");
+
+const ONE: Answer = Answer {
+    status: 200,
+    summary: "The volume.",
+    content: &[Content::Json(schema_of::<VolumeView>)],
+    etag: true,
+};
+
+pub const OPERATIONS: &[Operation] = &[
+    Operation {
+        verb: Verb::Get,
+        path: "/v1/volumes",
+        id: "listVolumes",
+        needs: Need::Endpoint(Access::Viewer),
+        tag: "volumes",
+        summary: "Volumes, page by page.",
+        parameters: &[
+            LIST,
+            &[
+                named("endpoint", "Of this endpoint alone.", "default"),
+                fields(schema_of::<VolumeView>),
+            ],
+        ],
+        body: None,
+        answers: &[Answer {
+            status: 200,
+            summary: "A page of volumes.",
+            content: &[Content::Json(schema_of::<ListView<VolumeView>>)],
+            etag: true,
+        }],
+        problems: &[Kind::NotFound],
+        links: &[],
+        handler: handler!(list),
+    },
+    Operation {
+        verb: Verb::Post,
+        path: "/v1/volumes",
+        id: "adoptVolumes",
+        needs: Need::Cell(Access::Operator),
+        tag: "volumes",
+        summary: "Makes volumes known that lie in a store's folder: of another cell, or forgotten ones.",
+        parameters: &[WRITE],
+        body: Some(Body {
+            schema: schema_of::<VolumeAdoption>,
+            required: true,
+            example: r#"{"endpoint": "default", "store": "default"}"#,
+        }),
+        answers: &[Answer {
+            status: 200,
+            summary: "Those that were adopted.",
+            content: &[Content::Json(schema_of::<ListView<VolumeView>>)],
+            etag: true,
+        }],
+        problems: &[
+            Kind::NotFound,
+            Kind::NameTaken,
+            Kind::Conflict,
+            Kind::Contradiction,
+            Kind::Ambiguous,
+            Kind::QuotaExceeded,
+            Kind::NotSupported,
+            Kind::LowSpace,
+        ],
+        links: &[],
+        handler: handler!(adoption::adopt),
+    },
+    Operation {
+        verb: Verb::Get,
+        path: "/v1/volumes/{volume}",
+        id: "getVolume",
+        needs: Need::Endpoint(Access::Viewer),
+        tag: "volumes",
+        summary: "A volume, and who mounts it.",
+        parameters: &[&[NAME, fields(schema_of::<VolumeView>)], READ],
+        body: None,
+        answers: &[ONE],
+        problems: &[Kind::Ambiguous],
+        links: &[],
+        handler: handler!(get),
+    },
+    Operation {
+        verb: Verb::Patch,
+        path: "/v1/volumes/{volume}",
+        id: "patchVolume",
+        needs: Need::Endpoint(Access::Operator),
+        tag: "volumes",
+        summary: "Makes a volume larger, or gives it other labels, also while it is mounted.",
+        parameters: &[&[NAME], CHANGE],
+        body: Some(Body {
+            schema: schema_of::<VolumeChange>,
+            required: true,
+            example: r#"{"size_bytes": 2147483648}"#,
+        }),
+        answers: &[ONE],
+        problems: &[
+            Kind::Ambiguous,
+            Kind::Conflict,
+            Kind::Contradiction,
+            Kind::QuotaExceeded,
+            Kind::LowSpace,
+        ],
+        links: &[],
+        handler: handler!(patch),
+    },
+    Operation {
+        verb: Verb::Delete,
+        path: "/v1/volumes/{volume}",
+        id: "forgetVolume",
+        // Its disk is charged to nobody afterwards, so this is not the endpoint's own to do.
+        needs: Need::Cell(Access::Operator),
+        tag: "volumes",
+        summary: "Forgets a volume that nobody mounts; its files stay, and can be adopted.",
+        parameters: &[&[SPARE], WRITE],
+        body: None,
+        answers: &[Answer { status: 204, summary: "It is gone.", content: &[], etag: false }],
+        problems: &[Kind::Ambiguous, Kind::InUse, Kind::Conflict],
+        links: &[],
+        handler: handler!(forget),
+    },
+];
+
+async fn list(call: Call) -> Result<HttpResponse, Problem> {
+    let reading = reading(&call).await?;
+    let fleet = &reading.fleet;
+    let owner = lookup::asked_owner(&call, fleet)?;
+    let all = owner == EndpointId::SYSTEM && call.text("endpoint").is_none();
+    let list = Page::read(&call, fleet)?.of(
+        fleet,
+        fleet.volumes().filter(|volume| all || volume.endpoint() == owner),
+        |volume| volume.id.to_string(),
+        |volume| &volume.meta.labels,
+        |volume| show::volume(fleet, volume),
+    );
+    Ok(shown(&call, &reading, &list.revision.0, &list))
+}
+
+async fn get(call: Call) -> Result<HttpResponse, Problem> {
+    let reading = reading(&call).await?;
+    let fleet = &reading.fleet;
+    let volume = lookup::volume(&call.caller, fleet, call.path("volume"))?;
+    // Who mounts it changes with container VMs, so the fleet's revision is the resource's.
+    let etag = revision(fleet, fleet.index());
+    Ok(shown(&call, &reading, &etag.0, &show::volume(fleet, volume)))
+}
+
+async fn patch(call: Call) -> Result<HttpResponse, Problem> {
+    let wish = Wish::read(&call);
+    let VolumeChange { size_bytes, labels } = call.body()?;
+    let reading = reading(&call).await?;
+    let volume = lookup::volume(&call.caller, &reading.fleet, call.path("volume"))?;
+    let (id, owner) = (volume.id, volume.endpoint());
+    let condition = condition(&call, &reading.fleet, Subject::Volume(id), volume.meta.modified)?;
+    let (step, change) = match (size_bytes, labels) {
+        (Some(size), None) => {
+            ("resize volume", CommandBody::ResizeVolume { id, size: Bytes(size) })
+        }
+        (None, Some(labels)) if labels.contains_key(CAPACITY_LABEL) => {
+            let detail = format!(
+                "the label {CAPACITY_LABEL} is for docker volume create, and is not kept; say size_bytes, as \
+                 berth volume resize does"
+            );
+            return Err(Problem::new(Kind::Contradiction, detail));
+        }
+        (None, Some(labels)) => ("label volume", CommandBody::LabelVolume { id, labels }),
+        // Its schema lets neither through: one could be done, and the other refused.
+        (Some(_), Some(_)) | (None, None) => {
+            let detail = "say one of size_bytes and labels";
+            return Err(Problem::new(Kind::Contradiction, detail));
+        }
+    };
+    wish.submit_if(&call.api, owner, step, condition, change).await?;
+    let fleet = newest(&call.api);
+    let volume = fleet.volume(id).ok_or_else(|| gone("volume"))?;
+    let etag = revision(&fleet, volume.meta.modified);
+    Ok(done(StatusCode::OK, &etag.0, &show::volume(&fleet, volume)))
+}
+
+async fn forget(call: Call) -> Result<HttpResponse, Problem> {
+    let wish = Wish::read(&call);
+    let reading = reading(&call).await?;
+    let found = lookup::volume(&call.caller, &reading.fleet, call.path("volume"));
+    let Some(volume) = wish.left(&reading.fleet, "forget volume", found)? else {
+        return Ok(HttpResponse::NoContent().finish());
+    };
+    let (id, owner) = (volume.id, volume.endpoint());
+    let remove = CommandBody::RemoveVolume { id, keep: true };
+    wish.submit(&call.api, owner, "forget volume", remove).await?;
+    Ok(HttpResponse::NoContent().finish())
+}

@@ -1,0 +1,393 @@
+//! Configuration of `berth scheduler`.
+
+use super::listener::ListenerSection;
+use super::tls::TlsSection;
+use super::{Configuration, Role};
+use berth_model::{ClusterPolicy, Permille, Strategy};
+use berth_scheduler::backup::schedule::BackupOptions;
+use berth_scheduler::{Options, SpaceOptions};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::time::Duration;
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct SchedulerConfig {
+    /// Number of this replica; if there are `raft.peers`, it must be a key of them.
+    pub replica: u64,
+    /// Holds the log and the snapshots; nothing else may use it.
+    pub data: PathBuf,
+    pub tls: TlsSection,
+    pub raft: RaftSection,
+    pub nodes: NodesSection,
+    pub api: ListenerSection,
+    pub docker: DockerSection,
+    /// How places are decided.
+    #[serde(default)]
+    pub planning: PlanningSection,
+    /// Backups that the replicas write in turn; none without this section.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub backup: Option<BackupSection>,
+    /// By the name of a host: the program that switches it off, and its arguments.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub fence: BTreeMap<String, Vec<String>>,
+    /// Lets machines join through this scheduler.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub join: Option<JoinSection>,
+    /// Where a scheduler without the authority renews its certificate.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub renewal: Option<RenewalSection>,
+    /// Made when the cell is first set up; afterwards the fleet rules and this is ignored.
+    pub clusters: Vec<ClusterSection>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct RaftSection {
+    pub listen: SocketAddr,
+    /// Founders of the cell: replica number to the address of its raft listener, this one included.
+    /// A replica that is to join a running cell has none.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub peers: BTreeMap<String, SocketAddr>,
+    /// With less than so many bytes free where `data` is, everything new is refused until there is
+    /// room again. 0 for never.
+    #[serde(default = "low_water_bytes")]
+    pub low_water_bytes: u64,
+    /// The most that a snapshot on its way to another replica takes. 65,536 bytes a second or more.
+    #[serde(default = "snapshot_bytes_per_second")]
+    pub snapshot_bytes_per_second: u64,
+}
+
+impl RaftSection {
+    pub fn at(listen: SocketAddr, peers: BTreeMap<String, SocketAddr>) -> Self {
+        Self {
+            listen,
+            peers,
+            low_water_bytes: low_water_bytes(),
+            snapshot_bytes_per_second: snapshot_bytes_per_second(),
+        }
+    }
+}
+
+const fn low_water_bytes() -> u64 {
+    SpaceOptions::LOW_WATER
+}
+
+const fn snapshot_bytes_per_second() -> u64 {
+    berth_raft::Options::SNAPSHOT_BYTES_PER_SECOND
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct NodesSection {
+    /// Node sessions; always mutual TLS.
+    pub listen: SocketAddr,
+    /// Where nodes are told to dial in; `listen` if not set. It must be set where that is every
+    /// address.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub advertise: Option<SocketAddr>,
+    /// A node that is silent for so long makes its host silent. 1,000 to 600,000 ms.
+    #[serde(default = "silent_after_ms")]
+    pub silent_after_ms: u64,
+}
+
+impl NodesSection {
+    pub fn at(listen: SocketAddr) -> Self {
+        Self { listen, advertise: None, silent_after_ms: silent_after_ms() }
+    }
+}
+
+impl NodesSection {
+    fn validate(&self) -> Result<(), String> {
+        match self.advertise {
+            None if self.listen.ip().is_unspecified() => Err(format!(
+                "nodes.listen is {}, which no node can dial; say in nodes.advertise where they reach \
+                 this replica",
+                self.listen
+            )),
+            Some(told) if told.ip().is_unspecified() || told.port() == 0 => {
+                Err(format!("nodes.advertise is {told}, which no node can dial"))
+            }
+            Some(_) | None => Ok(()),
+        }?;
+        if !(1000..=600_000).contains(&self.silent_after_ms) {
+            return Err("nodes.silent_after_ms must lie in 1000 to 600000".to_owned());
+        }
+        Ok(())
+    }
+}
+
+const fn silent_after_ms() -> u64 {
+    5000
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct PlanningSection {
+    /// Threads that plan container VMs on the leader, and as many that decide placement requests
+    /// on every replica. 1 to 64; more than 1 pays on a machine with cores to spare.
+    pub planners: usize,
+    /// Placement requests, counted in items, that may be under way on this replica. 1,024 to
+    /// 1,048,576.
+    pub queue_items: usize,
+    /// The longest time for which a place may be held. 1,000 to 31,622,400,000 ms; without it, one
+    /// may be held until it is released.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub max_hold_ms: Option<u64>,
+}
+
+impl Default for PlanningSection {
+    fn default() -> Self {
+        Self {
+            planners: Options::PLANNERS,
+            queue_items: Options::PLACEMENT_QUEUE,
+            max_hold_ms: None,
+        }
+    }
+}
+
+impl PlanningSection {
+    fn validate(&self) -> Result<(), String> {
+        if !(1..=64).contains(&self.planners) {
+            return Err("planning.planners must lie in 1 to 64".to_owned());
+        }
+        if !(1 << 10..=1 << 20).contains(&self.queue_items) {
+            return Err("planning.queue_items must lie in 1024 to 1048576".to_owned());
+        }
+        match self.max_hold_ms {
+            Some(most) if !(1000..=31_622_400_000).contains(&most) => {
+                Err("planning.max_hold_ms must lie in 1000 to 31622400000".to_owned())
+            }
+            Some(_) | None => Ok(()),
+        }
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct BackupSection {
+    /// Best on another machine's disk, and the same for all replicas.
+    pub directory: PathBuf,
+    /// 1 to 43,200.
+    #[serde(default = "every_minutes")]
+    pub every_minutes: u64,
+    /// So many of the newest stay, whatever their age; at least 1.
+    #[serde(default = "keep")]
+    pub keep: usize,
+    /// Younger ones stay too.
+    #[serde(default = "keep_days")]
+    pub keep_days: u64,
+}
+
+const fn every_minutes() -> u64 {
+    60
+}
+
+const fn keep() -> usize {
+    48
+}
+
+const fn keep_days() -> u64 {
+    14
+}
+
+impl BackupSection {
+    pub fn options(&self) -> BackupOptions {
+        let minutes = |count: u64| Duration::from_secs(count.saturating_mul(60));
+        BackupOptions {
+            directory: self.directory.clone(),
+            every: minutes(self.every_minutes),
+            keep: self.keep,
+            keep_for: minutes(self.keep_days.saturating_mul(24 * 60)),
+        }
+    }
+
+    fn validate(&self) -> Result<(), String> {
+        if !(1..=43_200).contains(&self.every_minutes) {
+            return Err("backup.every_minutes must lie in 1 to 43200".to_owned());
+        }
+        if self.keep == 0 {
+            return Err("backup.keep must be at least 1".to_owned());
+        }
+        Ok(())
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct DockerSection {
+    pub listen: SocketAddr,
+    /// As for the API.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tls: Option<bool>,
+    /// Name of the endpoint that this listener serves; made when the cell is first set up.
+    #[serde(default = "endpoint")]
+    pub endpoint: String,
+    /// Registries that this endpoint may pull from and push to, as `docker.io` or `host:port`; all if
+    /// there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub registries: Vec<String>,
+}
+
+impl DockerSection {
+    pub fn listener(&self) -> ListenerSection {
+        ListenerSection { listen: self.listen, tls: self.tls }
+    }
+}
+
+fn endpoint() -> String {
+    "default".to_owned()
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct JoinSection {
+    /// The directory that `berth ca init` made, key included.
+    pub authority: PathBuf,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct RenewalSection {
+    /// `https://host:port`.
+    pub api: Vec<String>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ClusterSection {
+    pub name: String,
+    #[serde(default = "strategy")]
+    pub strategy: Strategy,
+    #[serde(default = "cpu_overcommit")]
+    pub cpu_overcommit_permille: u32,
+    #[serde(default = "memory_overcommit")]
+    pub memory_overcommit_permille: u32,
+    #[serde(default = "disk_overcommit")]
+    pub disk_overcommit_permille: u32,
+    #[serde(default = "cpu_model")]
+    pub cpu_model: String,
+}
+
+fn strategy() -> Strategy {
+    ClusterPolicy::default().strategy
+}
+
+fn cpu_overcommit() -> u32 {
+    ClusterPolicy::default().cpu_overcommit.0
+}
+
+fn memory_overcommit() -> u32 {
+    ClusterPolicy::default().memory_overcommit.0
+}
+
+fn disk_overcommit() -> u32 {
+    ClusterPolicy::default().disk_overcommit.0
+}
+
+fn cpu_model() -> String {
+    berth_model::cluster::cpu::AUTO.to_owned()
+}
+
+impl ClusterSection {
+    pub fn named(name: &str) -> Self {
+        Self {
+            name: name.to_owned(),
+            strategy: strategy(),
+            cpu_overcommit_permille: cpu_overcommit(),
+            memory_overcommit_permille: memory_overcommit(),
+            disk_overcommit_permille: disk_overcommit(),
+            cpu_model: cpu_model(),
+        }
+    }
+
+    pub fn policy(&self) -> ClusterPolicy {
+        ClusterPolicy {
+            strategy: self.strategy,
+            cpu_overcommit: Permille(self.cpu_overcommit_permille),
+            memory_overcommit: Permille(self.memory_overcommit_permille),
+            disk_overcommit: Permille(self.disk_overcommit_permille),
+            cpu_model: self.cpu_model.clone(),
+            // Reserves, admission control and preemption are set through `/v1/policies`.
+            ..ClusterPolicy::default()
+        }
+    }
+
+    fn validate(&self) -> Result<(), String> {
+        let ranges = [
+            ("cpu_overcommit_permille", self.cpu_overcommit_permille, 1000..=16_000),
+            ("memory_overcommit_permille", self.memory_overcommit_permille, 1000..=4000),
+            ("disk_overcommit_permille", self.disk_overcommit_permille, 1000..=20_000),
+        ];
+        for (key, value, range) in ranges {
+            if !range.contains(&value) {
+                return Err(format!(
+                    "clusters.{key} of `{}` is {value}; it must lie in {} to {}",
+                    self.name,
+                    range.start(),
+                    range.end()
+                ));
+            }
+        }
+        Ok(())
+    }
+}
+
+impl SchedulerConfig {
+    /// The peers by number.
+    pub fn peers(&self) -> Result<BTreeMap<u64, SocketAddr>, String> {
+        self.raft
+            .peers
+            .iter()
+            .map(|(number, address)| match number.parse::<u64>() {
+                Ok(number) if number > 0 => Ok((number, *address)),
+                Ok(_) | Err(_) => {
+                    Err(format!("raft.peers: `{number}` is not the number of a replica"))
+                }
+            })
+            .collect()
+    }
+}
+
+impl Configuration for SchedulerConfig {
+    const ROLE: Role = Role::Scheduler;
+
+    fn validate(&self) -> Result<(), String> {
+        let peers = self.peers()?;
+        if !peers.is_empty() && !peers.contains_key(&self.replica) {
+            return Err(format!(
+                "replica {} is not in raft.peers; add its address there, or take raft.peers away if it \
+                 is to join a running cell",
+                self.replica
+            ));
+        }
+        if self.raft.snapshot_bytes_per_second < 64 << 10 {
+            return Err("raft.snapshot_bytes_per_second must be at least 65536".to_owned());
+        }
+        if !peers.is_empty() && peers.len() % 2 == 0 {
+            return Err(format!(
+                "raft.peers names {} replicas; an even number survives no more losses than one \
+                 less, so use an odd one",
+                peers.len()
+            ));
+        }
+        self.nodes.validate()?;
+        self.api.listener("api")?;
+        self.docker.listener().listener("docker")?;
+        self.planning.validate()?;
+        let mut urls = self.renewal.iter().flat_map(|renewal| &renewal.api);
+        if let Some(url) = urls.find(|url| !url.starts_with("https://")) {
+            return Err(format!("renewal.api: `{url}` must have the form https://host:port"));
+        }
+        if let Some((host, _)) = self.fence.iter().find(|(_, words)| words.is_empty()) {
+            return Err(format!("fence.{host} is empty; name a program, then its arguments"));
+        }
+        self.backup.as_ref().map_or(Ok(()), BackupSection::validate)?;
+        if self.clusters.is_empty() {
+            return Err("clusters is empty; name at least one".to_owned());
+        }
+        self.clusters.iter().try_for_each(ClusterSection::validate)
+    }
+}

@@ -1,0 +1,11 @@
+//! What the `berth` binary and the local cell share: configuration files, logging, progress
+//! output and units.
+
+pub mod clock;
+pub mod config;
+pub mod files;
+pub mod logging;
+pub mod pages;
+pub mod progress;
+pub mod tools;
+pub mod units;

@@ -1,0 +1,293 @@
+//! Writes the configuration of every process that is to be started.
+
+use super::cell_file::{CellFile, HostEntry, Kind, Process};
+use super::isolation::Isolation;
+use super::ports::Ports;
+use super::uplinks::Uplink;
+use super::{certificates, network, plan};
+use anyhow::{Context, Result, anyhow};
+use berth_cli_base::config::listener::ListenerSection;
+use berth_cli_base::config::scheduler::{ClusterSection, DockerSection, NodesSection, RaftSection};
+use berth_cli_base::config::{KeeperConfig, NodeConfig, SchedulerConfig, SwitchConfig};
+use berth_cli_base::files::replace_file;
+use berth_node::keeper::Timers;
+use berth_node::options::{
+    BackupStoreOptions, CapacityOptions, CloneOptions, DeadlineOptions, GuestEgress,
+    HypervisorKind, NetworkDriver, ReserveOptions, TlsOptions,
+};
+use berth_node_base::limits::Limits;
+use berth_node_base::syslog::SyslogOptions;
+use berth_node_datastore::DatastoreOptions;
+use berth_node_hypervisor::qemu::AcceleratorChoice;
+use berth_node_images::registry::RegistryOptions;
+use berth_node_switch::{SSH_PORT, UplinkOptions};
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+
+/// What the processes are told beside where they are.
+#[derive(Clone, Debug)]
+pub struct Choices {
+    pub clusters: Vec<String>,
+    pub assets: PathBuf,
+    pub hypervisor: HypervisorKind,
+    pub accelerator: AcceleratorChoice,
+    /// Most spare machines of each host.
+    pub spares: usize,
+    pub host_cpu_milli: u64,
+    pub host_memory_mib: u64,
+    pub registries: RegistryOptions,
+    /// Dealt to the hosts in turn.
+    pub network_drivers: Vec<NetworkDriver>,
+    pub uplinks: Vec<Uplink>,
+    pub vxlan: Option<u16>,
+    pub ports_at_hosts: bool,
+    pub allow_unconfined: bool,
+}
+
+/// Name of the endpoint that every replica serves.
+pub const ENDPOINT: &str = "default";
+/// Name of the store for backups of volumes, and its directory.
+const BACKUPS: &str = "backups";
+
+/// Writes one file for each process that does not run.
+pub fn write(state: &Path, cell: &CellFile, choices: &Choices) -> Result<()> {
+    for process in cell.processes.iter().filter(|process| process.running().is_none()) {
+        let text = match process.kind {
+            Kind::Scheduler => toml::to_string(&scheduler(state, cell, process, choices)?),
+            Kind::Node => toml::to_string(&node(state, cell, process, choices)?),
+            Kind::Keeper => toml::to_string(&keeper(cell, process)?),
+            Kind::Switch => toml::to_string(&switch(state, cell, process, choices)?),
+        };
+        let text = text.with_context(|| format!("cannot write down {}", process.label()))?;
+        replace_file(&process.config, text.as_bytes())?;
+    }
+    Ok(())
+}
+
+fn address(process: &Process, what: &str) -> Result<SocketAddr> {
+    process
+        .addresses
+        .get(what)
+        .copied()
+        .with_context(|| format!("{} has no {what} listener", process.label()))
+}
+
+/// Replica numbers, as text, to addresses of one kind.
+fn replicas(cell: &CellFile, what: &str) -> BTreeMap<String, SocketAddr> {
+    cell.processes
+        .iter()
+        .filter(|process| process.kind == Kind::Scheduler)
+        .filter_map(|process| {
+            Some((process.number.to_string(), process.addresses.get(what).copied()?))
+        })
+        .collect()
+}
+
+fn host<'a>(cell: &'a CellFile, process: &Process) -> Result<&'a HostEntry> {
+    cell.hosts
+        .iter()
+        .find(|host| Some(&host.name) == process.host.as_ref())
+        .with_context(|| format!("{} has no host", process.label()))
+}
+
+/// Those that a host reaches.
+fn datastores(cell: &CellFile, host: &HostEntry) -> Vec<DatastoreOptions> {
+    cell.datastores
+        .iter()
+        .filter(|datastore| datastore.hosts.contains(&host.name))
+        .map(|datastore| DatastoreOptions {
+            name: datastore.name.clone(),
+            path: datastore.path.clone(),
+            class: String::new(),
+            labels: BTreeMap::new(),
+        })
+        .collect()
+}
+
+fn scheduler(
+    state: &Path,
+    cell: &CellFile,
+    process: &Process,
+    choices: &Choices,
+) -> Result<SchedulerConfig> {
+    Ok(SchedulerConfig {
+        fence: Default::default(),
+        replica: process.number.into(),
+        data: plan::data_directory(state, process),
+        tls: certificates::files(state, cell, &process.config).into(),
+        raft: RaftSection::at(address(process, "raft")?, replicas(cell, "raft")),
+        nodes: NodesSection::at(address(process, "nodes")?),
+        api: ListenerSection::at(address(process, "api")?),
+        docker: DockerSection {
+            listen: address(process, "docker")?,
+            tls: None,
+            endpoint: ENDPOINT.to_owned(),
+            registries: Vec::new(),
+        },
+        planning: Default::default(),
+        backup: None,
+        join: None,
+        renewal: None,
+        clusters: choices.clusters.iter().map(|name| cluster(name)).collect(),
+    })
+}
+
+/// Who tries things out on a laptop starts more containers than production has for each processor and gigabyte,
+/// leaves many stopped ones behind, and expects what Docker does: all of them run, and slower.
+fn cluster(name: &str) -> ClusterSection {
+    ClusterSection {
+        cpu_overcommit_permille: 16_000,
+        memory_overcommit_permille: 3_000,
+        disk_overcommit_permille: 20_000,
+        ..ClusterSection::named(name)
+    }
+}
+
+fn node(state: &Path, cell: &CellFile, process: &Process, choices: &Choices) -> Result<NodeConfig> {
+    let host = host(cell, process)?;
+    let files = certificates::files(state, cell, &process.config);
+    Ok(NodeConfig {
+        host_id: host.id,
+        host_name: host.name.clone(),
+        cluster: host.cluster.clone(),
+        domain: Vec::new(),
+        networks: choices.uplinks.iter().map(|uplink| uplink.name.clone()).collect(),
+        labels: BTreeMap::new(),
+        resources: BTreeMap::new(),
+        schedulers: replicas(cell, "nodes")
+            .into_iter()
+            .filter_map(|(number, address)| Some((number.parse().ok()?, address)))
+            .collect(),
+        tls: TlsOptions { ca: files.ca, certificate: files.certificate, key: files.key },
+        stream_listen: address(process, "stream")?,
+        stream_advertise: None,
+        metrics_listen: address(process, "metrics")?,
+        run_directory: host.run.clone(),
+        state_directory: plan::data_directory(state, process),
+        datastores: datastores(cell, host),
+        backup_stores: vec![backup_store(state)?],
+        assets_directory: choices.assets.clone(),
+        qemu: "qemu-system-x86_64".into(),
+        qemu_img: "qemu-img".into(),
+        qemu_storage_daemon: "qemu-storage-daemon".into(),
+        mkfs: "mkfs.ext4".into(),
+        hypervisor: choices.hypervisor,
+        accelerator: choices.accelerator,
+        deadlines: DeadlineOptions::default(),
+        capacity: CapacityOptions {
+            cpu_milli: Some(choices.host_cpu_milli),
+            memory_mib: Some(choices.host_memory_mib),
+            numa: Vec::new(),
+        },
+        // The machine's own share was taken off before the rest was dealt to the hosts.
+        reserve: ReserveOptions { cpu_milli: 0, memory_mib: 0 },
+        // A namespace has a loopback of its own; without one it is the machine's, and guests would
+        // reach the cell's own listeners.
+        guest_egress: match cell.isolation {
+            Isolation::Namespaces => GuestEgress::Allow,
+            Isolation::Processes => GuestEgress::LoopbackProtected,
+        },
+        closed: Vec::new(),
+        network_driver: network_driver(&choices.network_drivers, host.number),
+        cgroup_parent: "/".into(),
+        allow_unconfined: choices.allow_unconfined,
+        api: Vec::new(),
+        // All hosts are this machine, need each template only once, and share its memory.
+        clones: CloneOptions {
+            enabled: true,
+            idle: CloneOptions::default().idle.min(choices.spares),
+            most: choices.spares,
+            templates_directory: Some(state.join("templates")),
+        },
+        limits: Limits::default(),
+        registries: choices.registries.clone(),
+        // Who asks for containers here is who runs the machine.
+        syslog: SyslogOptions { servers: vec!["unix:///dev/log".to_owned()] },
+    })
+}
+
+/// Hosts count from 1.
+fn network_driver(drivers: &[NetworkDriver], host: u16) -> NetworkDriver {
+    let turn = usize::from(host.saturating_sub(1));
+    drivers.iter().cycle().nth(turn).copied().unwrap_or_default()
+}
+
+/// One for all hosts, beside the cell's own files.
+fn backup_store(state: &Path) -> Result<BackupStoreOptions> {
+    let directory = state.join(BACKUPS);
+    let url = reqwest::Url::from_file_path(&directory);
+    let url = url.map_err(|()| anyhow!("{} is no absolute path", directory.display()))?;
+    Ok(BackupStoreOptions { name: BACKUPS.to_owned(), url: url.into(), options: BTreeMap::new() })
+}
+
+fn keeper(cell: &CellFile, process: &Process) -> Result<KeeperConfig> {
+    let host = host(cell, process)?;
+    Ok(KeeperConfig {
+        host_id: host.id,
+        run_directory: host.run.clone(),
+        datastores: datastores(cell, host),
+        // All hosts are this machine, which is nobody's to reset.
+        watchdog: None,
+        timers: Timers::default(),
+    })
+}
+
+fn switch(
+    state: &Path,
+    cell: &CellFile,
+    process: &Process,
+    choices: &Choices,
+) -> Result<SwitchConfig> {
+    let host = host(cell, process)?;
+    let node = cell
+        .processes
+        .iter()
+        .find(|process| process.kind == Kind::Node && process.number == host.number)
+        .with_context(|| format!("host {} has no node", host.name))?;
+    Ok(SwitchConfig {
+        run_directory: host.run.clone(),
+        state_directory: plan::data_directory(state, process),
+        // The same port, over UDP.
+        tunnel: Some(address(node, "stream")?),
+        // Where users of this machine look for them.
+        publish_namespace: (cell.subnet.is_some() && !choices.ports_at_hosts)
+            .then(|| network::machine_namespace_path(&cell.name)),
+        // Schedulers listen there.
+        own_ports: Ports::new(cell.port_base)?.all().chain([SSH_PORT]).collect(),
+        vxlan: choices.vxlan,
+        uplinks: choices.uplinks.iter().map(uplink).collect(),
+    })
+}
+
+fn uplink(uplink: &Uplink) -> (String, UplinkOptions) {
+    let bridge = Some(uplink.bridge.clone());
+    (uplink.name.clone(), UplinkOptions { bridge, ..UplinkOptions::default() })
+}
+
+/// Every directory that a process of this cell expects to be there.
+pub fn make_directories(state: &Path, cell: &CellFile) -> Result<()> {
+    let fixed = ["certificates", "config", "pid", "log", BACKUPS].map(|name| state.join(name));
+    let own = cell.processes.iter().map(|process| plan::data_directory(state, process));
+    let run = cell.hosts.iter().map(|host| host.run.clone());
+    let datastores = cell.datastores.iter().map(|datastore| datastore.path.clone());
+    for folder in fixed.into_iter().chain(own).chain(run).chain(datastores) {
+        std::fs::create_dir_all(&folder)
+            .with_context(|| format!("cannot make {}", folder.display()))?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn drivers_are_dealt_to_hosts_in_turn() {
+        use NetworkDriver::{Kernel, Switch};
+        let dealt = |drivers: &[_]| [1, 2, 3].map(|host| network_driver(drivers, host));
+        assert_eq!(dealt(&[Kernel, Switch]), [Kernel, Switch, Kernel]);
+        assert_eq!(dealt(&[Kernel]), [Kernel; 3]);
+        assert_eq!(dealt(&[]), [Switch; 3]);
+    }
+}

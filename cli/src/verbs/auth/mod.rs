@@ -1,0 +1,6 @@
+//! Subcommands for tokens, certificates and the CA.
+
+pub mod ca;
+pub mod revocation;
+pub mod secret;
+pub mod token;

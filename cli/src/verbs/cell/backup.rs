@@ -1,0 +1,122 @@
+//! `berth backup`: the cell's state into a file, and whether a file is whole.
+
+use crate::verbs::connection::Connection;
+use crate::verbs::output;
+use anyhow::{Context, Result, bail, ensure};
+use berth_client::Client;
+use berth_scheduler::backup::{self, Backup};
+use futures_util::{StreamExt as _, pin_mut};
+use std::fs::{self, File};
+use std::io::{BufReader, Write};
+use std::path::{Path, PathBuf};
+
+/// Write a backup of the cell's state, from any replica; `berth restore` makes a cell of it.
+///
+/// Container VMs, their disks and images are not in it: they stay where they are.
+#[derive(Clone, Debug, clap::Args)]
+pub struct BackupArguments {
+    /// Where to; `-` is standard output. Replaced only by a whole backup.
+    file: PathBuf,
+    /// Read the file instead, check every byte of it and say what it is of.
+    #[arg(long)]
+    verify: bool,
+    /// Take what the replica has, even while the cell has no leader.
+    #[arg(long, conflicts_with = "verify")]
+    stale: bool,
+    #[command(flatten)]
+    connection: Connection,
+}
+
+pub async fn backup(arguments: BackupArguments) -> Result<()> {
+    let BackupArguments { file, verify, stale, connection } = arguments;
+    if verify {
+        return tell(&file, &read(&file)?);
+    }
+    let client = connection.client()?;
+    if file.as_os_str() == "-" {
+        return take(&client, stale, &mut std::io::stdout().lock()).await;
+    }
+    ensure!(!file.is_dir(), "{} is a directory; name a file in it", file.display());
+    let name = file.file_name().context("name a file, not a directory")?.to_string_lossy();
+    let aside = file.with_file_name(format!(".{name}.partial"));
+    let outcome = save(&client, stale, &aside, &file).await;
+    if outcome.is_err() {
+        // What is there of it is of no use.
+        let _ = fs::remove_file(&aside);
+    }
+    tell(&file, &outcome?)
+}
+
+/// Reads a backup whole, or says what is wrong with which file.
+pub fn read(file: &Path) -> Result<Backup> {
+    let opened = File::open(file).with_context(|| format!("cannot open {}", file.display()))?;
+    backup::read(BufReader::new(opened))
+        .with_context(|| format!("{} is not a usable backup", file.display()))
+}
+
+async fn save(client: &Client, stale: bool, aside: &Path, file: &Path) -> Result<Backup> {
+    let failed = |what: &str| format!("cannot {what} {}", aside.display());
+    let mut out = File::create(aside).with_context(|| failed("create"))?;
+    take(client, stale, &mut out).await?;
+    out.sync_all().with_context(|| failed("write"))?;
+    // It counts only if it can be read again.
+    let taken = read(aside)?;
+    fs::rename(aside, file).with_context(|| failed("rename"))?;
+    let directory = file.parent().filter(|parent| !parent.as_os_str().is_empty());
+    File::open(directory.unwrap_or(Path::new(".")))
+        .and_then(|directory| directory.sync_all())
+        .context("cannot sync the directory")?;
+    Ok(taken)
+}
+
+async fn take(client: &Client, stale: bool, out: &mut impl Write) -> Result<()> {
+    let pieces = client.backup(stale).await.context("no scheduler gives a backup")?;
+    pin_mut!(pieces);
+    let mut empty = true;
+    while let Some(piece) = pieces.next().await {
+        empty = false;
+        out.write_all(&piece.context("the backup was cut off; take it again")?)
+            .context("cannot write the backup")?;
+    }
+    if empty {
+        bail!("the scheduler gave an empty backup; ask another replica");
+    }
+    out.flush().context("cannot write the backup")
+}
+
+fn tell(file: &Path, backup: &Backup) -> Result<()> {
+    let Backup { header, fleet } = backup;
+    let rows = [
+        ("backup", file.display().to_string()),
+        ("cell", header.cell.to_string()),
+        ("incarnation", header.incarnation.0.to_string()),
+        ("index", header.index.to_string()),
+        ("taken", backup::schedule::stamp(header.time)),
+        ("format", format!("{} of build {}", header.format, header.build)),
+        ("hosts", fleet.hosts().len().to_string()),
+        ("container VMs", fleet.containers().len().to_string()),
+    ];
+    let rows = rows.map(|(what, value)| vec![what.to_owned(), value]);
+    output::table(&["what", "value"], rows.to_vec())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use clap::Parser;
+
+    #[derive(Debug, Parser)]
+    struct Line {
+        #[command(flatten)]
+        arguments: BackupArguments,
+    }
+
+    #[test]
+    fn a_directory_is_refused_before_anything_is_taken() {
+        let directory = tempfile::tempdir().unwrap();
+        let words = [std::ffi::OsStr::new("backup"), directory.path().as_os_str()];
+        let arguments = Line::try_parse_from(words).unwrap().arguments;
+        let error = actix_rt::System::new().block_on(backup(arguments)).unwrap_err();
+        assert!(error.to_string().contains("name a file in it"), "{error:#}");
+    }
+}

@@ -1,0 +1,220 @@
+//! `berth replica`: the schedulers that hold the cell's state. docs/replicas.md is for whoever needs
+//! this at night.
+
+use crate::verbs::connection::Connection;
+use crate::verbs::output::{self, Format};
+use crate::verbs::refused::told;
+use anyhow::{Context, Result};
+use berth_client::view::{MemberRole, MemberView, ReplicaRequest, ReplicasView};
+use berth_client::{Client, ClientError, WriteOptions};
+use std::net::SocketAddr;
+
+/// Seconds between two words about a change that takes long.
+const WORD_SECONDS: u64 = 10;
+
+#[derive(Clone, Debug, clap::Subcommand)]
+pub enum Verb {
+    /// Who is in the cell, who leads, who runs, who is behind.
+    List {
+        #[command(flatten)]
+        connection: Connection,
+    },
+    /// Let a scheduler in that was started with an empty disk and without raft.peers.
+    Add {
+        #[command(flatten)]
+        new: New,
+        #[command(flatten)]
+        how: How,
+    },
+    /// Take a replica out; its number is never used again.
+    Remove {
+        replica: u64,
+        #[command(flatten)]
+        how: How,
+    },
+    /// Put a new scheduler, started as for `add`, in the place of a replica, dead or alive.
+    Replace {
+        /// The one that goes.
+        old: u64,
+        #[command(flatten)]
+        new: New,
+        #[command(flatten)]
+        how: How,
+    },
+    /// Hand the leadership to a replica.
+    Transfer {
+        replica: u64,
+        #[command(flatten)]
+        how: How,
+    },
+}
+
+#[derive(Clone, Copy, Debug, clap::Args)]
+pub struct New {
+    /// Number of the new one, as its configuration and its certificate have it.
+    #[arg(value_name = "NEW")]
+    id: u64,
+    /// Its raft.listen, as the others reach it.
+    #[arg(value_parser = berth_cli_base::config::names::address)]
+    address: SocketAddr,
+}
+
+#[derive(Clone, Debug, clap::Args)]
+pub struct How {
+    /// Answer once it has begun; it goes on by itself.
+    #[arg(long)]
+    no_wait: bool,
+    #[command(flatten)]
+    connection: Connection,
+}
+
+impl New {
+    fn request(self) -> ReplicaRequest {
+        ReplicaRequest { id: self.id, address: self.address.to_string() }
+    }
+}
+
+pub async fn run(verb: Verb) -> Result<()> {
+    match verb {
+        Verb::List { connection } => {
+            let replicas = connection.client()?.replicas().await;
+            print(&replicas.context("the replicas are not known")?, connection.output)
+        }
+        Verb::Add { new, how } => {
+            let request = new.request();
+            let ask = async |client: &Client, options: &WriteOptions| {
+                client.add_replica(&request, options).await
+            };
+            let done = |replicas: &ReplicasView| votes(replicas, new.id);
+            change(&how, &format!("replica {} was not added", new.id), ask, done).await
+        }
+        Verb::Remove { replica, how } => {
+            let ask = async |client: &Client, options: &WriteOptions| {
+                client.remove_replica(replica, options).await
+            };
+            let done = |replicas: &ReplicasView| find(replicas, replica).is_none();
+            change(&how, &format!("replica {replica} was not removed"), ask, done).await
+        }
+        Verb::Replace { old, new, how } => {
+            let request = new.request();
+            let ask = async |client: &Client, options: &WriteOptions| {
+                client.replace_replica(old, &request, options).await
+            };
+            let done =
+                |replicas: &ReplicasView| votes(replicas, new.id) && find(replicas, old).is_none();
+            change(&how, &format!("replica {old} was not replaced"), ask, done).await
+        }
+        Verb::Transfer { replica, how } => {
+            let ask = async |client: &Client, options: &WriteOptions| {
+                client.transfer_leadership(replica, options).await
+            };
+            let done = |replicas: &ReplicasView| replicas.leader == Some(replica);
+            change(&how, &format!("replica {replica} does not lead"), ask, done).await
+        }
+    }
+}
+
+/// Asks until it is so: the same wish again is harmless, and the scheduler that was asked first may
+/// be the one that goes.
+async fn change(
+    how: &How,
+    failure: &str,
+    ask: impl AsyncFn(&Client, &WriteOptions) -> Result<ReplicasView, ClientError>,
+    done: impl Fn(&ReplicasView) -> bool,
+) -> Result<()> {
+    let client = how.connection.client()?;
+    let wait_seconds = (!how.no_wait).then_some(WORD_SECONDS);
+    let options = WriteOptions { wait_seconds, ..WriteOptions::default() };
+    loop {
+        let replicas = told(ask(&client, &options).await).context(failure.to_owned())?;
+        if how.no_wait || done(&replicas) {
+            return print(&replicas, how.connection.output);
+        }
+        berth_cli_base::progress::line(&waited_for(&replicas));
+    }
+}
+
+fn find(replicas: &ReplicasView, id: u64) -> Option<&MemberView> {
+    replicas.items.iter().find(|member| member.id == id)
+}
+
+fn votes(replicas: &ReplicasView, id: u64) -> bool {
+    let is_settled = replicas.items.iter().all(|member| member.role != MemberRole::Leaving);
+    let role = find(replicas, id).map(|member| member.role);
+    is_settled && matches!(role, Some(MemberRole::Leader | MemberRole::Voter))
+}
+
+/// What a change that takes long is held up by, as far as it can be seen.
+fn waited_for(replicas: &ReplicasView) -> String {
+    let learner = replicas.items.iter().find(|member| member.role == MemberRole::Learner);
+    match learner {
+        Some(MemberView { id, address, running: Some(false), .. }) => format!(
+            "replica {id} cannot be reached at {address}: is it started, and is the address right? \
+             `berth replica remove {id}` gives it up"
+        ),
+        Some(MemberView { id, behind: Some(behind), .. }) => {
+            format!("replica {id} catches up: {behind} entries to go")
+        }
+        Some(_) | None => "the replicas have not agreed yet".to_owned(),
+    }
+}
+
+fn print(replicas: &ReplicasView, format: Format) -> Result<()> {
+    match format {
+        Format::Table => output::table(
+            &["replica", "role", "address", "running", "behind", "replaces"],
+            replicas.items.iter().map(row).collect(),
+        ),
+        Format::Json | Format::Yaml => output::structured(format, replicas),
+    }
+}
+
+fn row(member: &MemberView) -> Vec<String> {
+    let number = |number: Option<u64>| number.map_or("-".to_owned(), |number| number.to_string());
+    let running = match member.running {
+        Some(true) => "yes",
+        Some(false) => "no",
+        None => "unknown",
+    };
+    vec![
+        member.id.to_string(),
+        format!("{:?}", member.role).to_lowercase(),
+        member.address.clone(),
+        running.to_owned(),
+        number(member.behind),
+        number(member.replaces),
+    ]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn member(id: u64, role: MemberRole) -> MemberView {
+        let address = format!("192.0.2.{id}:7121");
+        MemberView { id, address, role, running: Some(true), behind: Some(7), replaces: None }
+    }
+
+    fn replicas(items: Vec<MemberView>) -> ReplicasView {
+        ReplicasView { leader: Some(1), items }
+    }
+
+    #[test]
+    fn a_new_one_counts_once_nobody_is_leaving_any_more() {
+        let (leader, new) = (member(1, MemberRole::Leader), member(4, MemberRole::Voter));
+        let leaving = member(3, MemberRole::Leaving);
+        assert!(!votes(&replicas(vec![leader.clone(), leaving, new.clone()]), 4));
+        assert!(votes(&replicas(vec![leader.clone(), new]), 4));
+        assert!(!votes(&replicas(vec![leader, member(4, MemberRole::Learner)]), 4));
+    }
+
+    #[test]
+    fn whoever_waits_is_told_for_what() {
+        let leader = member(1, MemberRole::Leader);
+        let behind = waited_for(&replicas(vec![leader.clone(), member(4, MemberRole::Learner)]));
+        assert_eq!(behind, "replica 4 catches up: 7 entries to go");
+        let lost = MemberView { running: Some(false), ..member(4, MemberRole::Learner) };
+        let lost = waited_for(&replicas(vec![leader, lost]));
+        assert!(lost.contains("192.0.2.4:7121") && lost.contains("berth replica remove 4"));
+    }
+}

@@ -1,0 +1,242 @@
+//! `berth ha`: how a cluster meets the loss of hosts, and when and how fast it moves what runs.
+
+use crate::verbs::connection::Connection;
+use crate::verbs::output::{self, Format};
+use crate::verbs::refused::told;
+use anyhow::{Context, Result};
+use berth_cli_base::units::{self, parse_bytes, parse_word, word};
+use berth_client::WriteOptions;
+use berth_client::view::{AvailabilityPatch, AvailabilityView};
+use berth_model::availability::{BalancingGoal, BalancingMode, IsolationResponse, ShutdownPolicy};
+
+/// Show and change how a cluster meets the loss of hosts, and how it moves what runs.
+#[derive(Clone, Debug, clap::Subcommand)]
+pub enum Verb {
+    /// Show the policy, and whether the cluster is braked.
+    Show(Cluster),
+    /// Set what the flags name; the rest stays.
+    Set(Box<Set>),
+    /// Have what lost hosts ran started elsewhere.
+    Arm(Cluster),
+    /// Have hosts watched and incidents recorded, but nothing more fenced.
+    Disarm(Cluster),
+    /// Let a cluster that lost many hosts at once start what they ran elsewhere.
+    ReleaseBrake(Cluster),
+}
+
+#[derive(Clone, Debug, clap::Args)]
+pub struct Cluster {
+    /// Name or id.
+    cluster: String,
+    #[command(flatten)]
+    connection: Connection,
+}
+
+#[derive(Clone, Debug, clap::Args)]
+pub struct Set {
+    /// How long a host's lease on a datastore lasts without renewal: 5 to 600.
+    #[arg(long, value_name = "SECONDS", value_parser = berth_cli_base::units::parse_seconds::<u32>)]
+    lease_seconds: Option<u32>,
+    /// After so long a silence of a host whose leases nobody can read, what is at-least-one starts
+    /// elsewhere; no less than the lease.
+    #[arg(long, value_name = "SECONDS", value_parser = berth_cli_base::units::parse_seconds::<u32>)]
+    unheard_seconds: Option<u32>,
+    /// What becomes of container VMs on a host that reaches nobody: leave, shut-down or power-off.
+    #[arg(long, value_name = "RESPONSE", value_parser = parse_word::<IsolationResponse>)]
+    isolation: Option<IsolationResponse>,
+    /// A host that gets a TCP answer from one of these is not isolated; up to 8, or none.
+    #[arg(long, value_name = "ADDRESS:PORT,...", value_parser = parse_addresses)]
+    isolation_addresses: Option<Addresses>,
+    /// Restarts that are under way at once, for each host that is left: 1 to 256.
+    #[arg(long, value_name = "COUNT")]
+    restarts_per_host: Option<u32>,
+    /// The same for each datastore: 1 to 4096.
+    #[arg(long, value_name = "COUNT")]
+    restarts_per_datastore: Option<u32>,
+    /// What becomes of container VMs on a host that is to be switched off: conditional, freeze,
+    /// failover or migrate.
+    #[arg(long, value_name = "POLICY", value_parser = parse_word::<ShutdownPolicy>)]
+    shutdown: Option<ShutdownPolicy>,
+    /// Whether what left a host for its maintenance returns afterwards.
+    #[arg(long, value_name = "WANTED")]
+    move_back: Option<bool>,
+    /// Migrations at once from or to one host: 1 to 32.
+    #[arg(long, value_name = "COUNT")]
+    migrations_per_host: Option<u32>,
+    /// The same of container VMs on one datastore: 1 to 256.
+    #[arg(long, value_name = "COUNT")]
+    migrations_per_datastore: Option<u32>,
+    /// The same in the whole cluster: 1 to 1024.
+    #[arg(long, value_name = "COUNT")]
+    migrations_per_cluster: Option<u32>,
+    /// What one migration may send in a second: 1m or more, or unlimited.
+    #[arg(long, value_name = "SIZE", value_parser = parse_bandwidth)]
+    migration_bandwidth: Option<Bandwidth>,
+    /// A migration that takes longer is given up: 5 to 86400.
+    #[arg(long, value_name = "SECONDS", value_parser = berth_cli_base::units::parse_seconds::<u32>)]
+    migration_seconds: Option<u32>,
+    /// Whether container VMs are moved to even hosts out: off, advise or automatic.
+    #[arg(long, value_name = "MODE", value_parser = parse_word::<BalancingMode>)]
+    balancing: Option<BalancingMode>,
+    /// What for: hosts alike in reservations, alike in use, or pack for few hosts.
+    #[arg(long, value_name = "GOAL", value_parser = parse_word::<BalancingGoal>)]
+    balancing_goal: Option<BalancingGoal>,
+    /// 1 moves only for large gains, 5 for small ones too.
+    #[arg(long, value_name = "LEVEL")]
+    balancing_threshold: Option<u8>,
+    /// An imbalance must last so long before anything moves for it.
+    #[arg(long, value_name = "SECONDS", value_parser = berth_cli_base::units::parse_seconds::<u32>)]
+    balancing_hold_seconds: Option<u32>,
+    /// How often one container VM is moved for it in an hour: 1 to 60.
+    #[arg(long, value_name = "COUNT")]
+    balancing_moves_per_hour: Option<u32>,
+    #[command(flatten)]
+    of: Cluster,
+}
+
+#[derive(Clone, Debug)]
+struct Addresses(Vec<String>);
+
+/// Bytes a second, if there is a limit.
+#[derive(Clone, Copy, Debug)]
+struct Bandwidth(Option<u64>);
+
+const NONE: &str = "none";
+const UNLIMITED: &str = "unlimited";
+
+fn parse_addresses(text: &str) -> Result<Addresses, String> {
+    let one = |text: &str| {
+        berth_cli_base::config::names::address(text).map(|address| address.to_string())
+    };
+    text.split(',').filter(|_| text != NONE).map(one).collect::<Result<_, _>>().map(Addresses)
+}
+
+fn parse_bandwidth(text: &str) -> Result<Bandwidth, String> {
+    (text != UNLIMITED).then(|| parse_bytes(text)).transpose().map(Bandwidth)
+}
+
+impl Set {
+    fn patch(&self) -> AvailabilityPatch {
+        AvailabilityPatch {
+            armed: None,
+            lease_seconds: self.lease_seconds,
+            unheard_seconds: self.unheard_seconds,
+            isolation: self.isolation,
+            isolation_addresses: self.isolation_addresses.clone().map(|all| all.0),
+            restarts_per_host: self.restarts_per_host,
+            restarts_per_datastore: self.restarts_per_datastore,
+            shutdown: self.shutdown,
+            move_back: self.move_back,
+            migrations_per_host: self.migrations_per_host,
+            migrations_per_datastore: self.migrations_per_datastore,
+            migrations_per_cluster: self.migrations_per_cluster,
+            migration_bandwidth_bytes: self.migration_bandwidth.map(|bandwidth| bandwidth.0),
+            migration_seconds: self.migration_seconds,
+            balancing: self.balancing,
+            balancing_goal: self.balancing_goal,
+            balancing_threshold: self.balancing_threshold,
+            balancing_hold_seconds: self.balancing_hold_seconds,
+            balancing_moves_per_hour: self.balancing_moves_per_hour,
+        }
+    }
+}
+
+pub async fn run(verb: Verb) -> Result<()> {
+    let Cluster { cluster, connection } = match &verb {
+        Verb::Show(of) | Verb::Arm(of) | Verb::Disarm(of) | Verb::ReleaseBrake(of) => of,
+        Verb::Set(set) => &set.of,
+    };
+    let (client, options) = (connection.client()?, &WriteOptions::NONE);
+    let answer = match &verb {
+        Verb::Show(_) => return show(&client.availability(cluster).await?, connection.output),
+        Verb::Set(set) => client.patch_availability(cluster, &set.patch(), options).await,
+        Verb::Arm(_) => client.set_armed(cluster, true, options).await,
+        Verb::Disarm(_) => client.set_armed(cluster, false, options).await,
+        Verb::ReleaseBrake(_) => client.release_brake(cluster, options).await,
+    };
+    let view = told(answer).with_context(|| format!("`{cluster}` was not changed"))?;
+    show(&view, connection.output)
+}
+
+fn show(view: &AvailabilityView, format: Format) -> Result<()> {
+    match format {
+        Format::Table => output::table(&["what", "value"], rows(view)),
+        Format::Json | Format::Yaml => output::structured(format, view),
+    }
+}
+
+/// Settings under the names of their flags.
+fn rows(view: &AvailabilityView) -> Vec<Vec<String>> {
+    let policy = &view.policy;
+    let list = |all: &[String]| if all.is_empty() { NONE.to_owned() } else { all.join(",") };
+    let since = |at_ms| format!("since {}", units::time(at_ms));
+    let bandwidth = policy.migration_bandwidth_bytes.map_or(UNLIMITED.to_owned(), units::bytes);
+    let rows = [
+        ("cluster", view.cluster.clone()),
+        ("armed", if policy.armed { "yes" } else { "no" }.to_owned()),
+        ("braked", view.braked_since_ms.map_or("no".to_owned(), since)),
+        ("silent hosts", list(&view.silent_hosts)),
+        ("lease-seconds", policy.lease_seconds.to_string()),
+        ("unheard-seconds", policy.unheard_seconds.to_string()),
+        ("isolation", word(&policy.isolation)),
+        ("isolation-addresses", list(&policy.isolation_addresses)),
+        ("restarts-per-host", policy.restarts_per_host.to_string()),
+        ("restarts-per-datastore", policy.restarts_per_datastore.to_string()),
+        ("shutdown", word(&policy.shutdown)),
+        ("move-back", policy.move_back.to_string()),
+        ("migrations-per-host", policy.migrations_per_host.to_string()),
+        ("migrations-per-datastore", policy.migrations_per_datastore.to_string()),
+        ("migrations-per-cluster", policy.migrations_per_cluster.to_string()),
+        ("migration-bandwidth", bandwidth),
+        ("migration-seconds", policy.migration_seconds.to_string()),
+        ("balancing", word(&policy.balancing)),
+        ("balancing-goal", word(&policy.balancing_goal)),
+        ("balancing-threshold", policy.balancing_threshold.to_string()),
+        ("balancing-hold-seconds", policy.balancing_hold_seconds.to_string()),
+        ("balancing-moves-per-hour", policy.balancing_moves_per_hour.to_string()),
+    ];
+    rows.into_iter().map(|(what, value)| vec![what.to_owned(), value]).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use clap::Parser;
+    use serde_json::{Value, json};
+
+    #[derive(Debug, Parser)]
+    struct Line {
+        #[command(flatten)]
+        set: Set,
+    }
+
+    fn patch(flags: &str) -> Result<Value, String> {
+        let words = ["set", "main"].into_iter().chain(flags.split_whitespace());
+        let line = Line::try_parse_from(words).map_err(|error| error.to_string())?;
+        Ok(serde_json::to_value(line.set.patch()).unwrap())
+    }
+
+    #[test]
+    fn only_what_a_flag_names_is_said() {
+        assert_eq!(patch(""), Ok(json!({})));
+        assert_eq!(
+            patch("--isolation power-off --migration-bandwidth 2m"),
+            Ok(json!({"isolation": "power-off", "migration_bandwidth_bytes": 2 << 20}))
+        );
+    }
+
+    #[test]
+    fn a_limit_and_a_list_are_taken_away_by_a_word() {
+        assert_eq!(
+            patch("--isolation-addresses none --migration-bandwidth unlimited"),
+            Ok(json!({"isolation_addresses": [], "migration_bandwidth_bytes": null}))
+        );
+    }
+
+    #[test]
+    fn a_word_that_is_not_known_is_refused_with_those_that_are() {
+        let refused = patch("--shutdown halt").unwrap_err();
+        assert!(refused.contains("`freeze`"), "{refused}");
+        assert!(patch("--isolation-addresses 192.0.2.1").is_err());
+    }
+}

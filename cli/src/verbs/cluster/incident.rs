@@ -1,0 +1,197 @@
+//! `berth incident` and `berth host fence`: what became of hosts that fell silent, and an operator's word that one
+//! is off.
+
+use crate::verbs::connection::Connection;
+use crate::verbs::output::{self, Format};
+use crate::verbs::refused::told;
+use anyhow::{Context, Result, bail};
+use berth_cli_base::{pages, units};
+use berth_client::view::{CasualtyView, EvidenceView, IncidentView};
+use berth_client::{ListQuery, WriteOptions};
+use berth_model::availability::Finding;
+
+/// Show what became of hosts that fell silent or lost a datastore, and of their container VMs.
+#[derive(Clone, Debug, clap::Subcommand)]
+pub enum Verb {
+    /// List incidents, the oldest first.
+    List {
+        /// Only those whose host is still silent, or whose container VMs are still on their way.
+        #[arg(long)]
+        open: bool,
+        /// Only those of this host.
+        #[arg(long)]
+        host: Option<String>,
+        /// Only those in this cluster.
+        #[arg(long)]
+        cluster: Option<String>,
+        #[command(flatten)]
+        connection: Connection,
+    },
+    /// Show one: what was found and when, and what became of each container VM.
+    Show {
+        number: u64,
+        #[command(flatten)]
+        connection: Connection,
+    },
+}
+
+/// Vouch that a silent host is off, so that what it ran starts elsewhere without other proof.
+///
+/// If it is not off, two container VMs may write one volume and destroy what is on it.
+#[derive(Clone, Debug, clap::Args)]
+pub struct FenceArguments {
+    /// Name or id.
+    host: String,
+    /// You have seen to it that the host is off.
+    #[arg(long)]
+    yes: bool,
+    #[command(flatten)]
+    connection: Connection,
+}
+
+pub async fn run(verb: Verb) -> Result<()> {
+    match verb {
+        Verb::List { open, host, cluster, connection } => {
+            let client = connection.client()?;
+            let state = open.then(|| "open".to_owned());
+            let query = ListQuery { host, cluster, state, ..ListQuery::default() };
+            let all = pages::all_of(query, async |query| client.incidents(&query).await).await?;
+            if connection.output != Format::Table {
+                return output::structured(connection.output, &all);
+            }
+            let header =
+                ["number", "host", "cluster", "began", "finding", "state", "restarted", "left"];
+            output::table(&header, all.iter().map(row).collect())
+        }
+        Verb::Show { number, connection } => {
+            show(&connection.client()?.incident(number).await?, connection.output)
+        }
+    }
+}
+
+pub async fn fence(arguments: FenceArguments) -> Result<()> {
+    let FenceArguments { host, yes, connection } = arguments;
+    if !yes {
+        bail!(
+            "what {host} ran would be started elsewhere on your word alone; if it still runs there, \
+             two may write one volume and destroy what is on it. Switch {host} off, then say --yes"
+        );
+    }
+    let answer = connection.client()?.fence_host(&host, &WriteOptions::NONE).await;
+    show(&told(answer).with_context(|| format!("`{host}` was not fenced"))?, connection.output)
+}
+
+fn row(incident: &IncidentView) -> Vec<String> {
+    let restarted = incident.casualties.iter().filter(|one| one.restarted_at_ms.is_some());
+    vec![
+        incident.number.to_string(),
+        incident.host.clone(),
+        incident.cluster.clone(),
+        units::time(incident.began_at_ms),
+        incident.finding.name().to_owned(),
+        state(incident).to_owned(),
+        format!("{} / {}", restarted.count(), incident.casualties.len()),
+        incident.left.len().to_string(),
+    ]
+}
+
+fn state(incident: &IncidentView) -> &'static str {
+    if incident.open { "open" } else { "closed" }
+}
+
+fn show(incident: &IncidentView, format: Format) -> Result<()> {
+    match format {
+        Format::Table => output::text(&story(incident)),
+        Format::Json | Format::Yaml => output::structured(format, incident),
+    }
+}
+
+/// Times count from its beginning.
+fn story(incident: &IncidentView) -> String {
+    let IncidentView { number, host, cluster, began_at_ms, .. } = incident;
+    let after = |at_ms: u64| format!("+{}", units::seconds(at_ms.saturating_sub(*began_at_ms)));
+    let is_cut = incident.finding == Finding::DatastoreLost;
+    let is_unnoticed = incident.timeline.first().is_some_and(|step| step.what == "returned");
+    let what = match (is_cut, is_unnoticed) {
+        (true, _) => "lost a datastore",
+        (false, true) => "restarted and reported lost VMs",
+        (false, false) => "was called silent",
+    };
+    let mut text = format!(
+        "incident {number} ({}): {host} of {cluster} {what} at {}\n",
+        state(incident),
+        units::time(*began_at_ms)
+    );
+    let mut part = |header: &[&str], rows: Vec<Vec<String>>| {
+        if !rows.is_empty() {
+            text.push('\n');
+            text.push_str(&output::drawn(header, rows));
+        }
+    };
+    let timeline = incident.timeline.iter();
+    let timeline =
+        timeline.map(|one| vec![after(one.at_ms), one.what.clone(), one.summary.clone()]);
+    part(&["when", "step", "what"], timeline.collect());
+    part(&EVIDENCE, incident.evidence.iter().map(evidence).collect());
+    let casualties = incident.casualties.iter().map(|one| {
+        vec![
+            one.name.clone(),
+            one.fate.clone(),
+            after(one.decided_at_ms),
+            one.fenced_at_ms.map(after).unwrap_or_default(),
+            one.restarted_at_ms.map(after).unwrap_or_default(),
+            one.restarted_on.clone().unwrap_or_default(),
+            remarks(one),
+        ]
+    });
+    let header = ["container VM", "fate", "decided", "fenced", "restarted", "on", "remarks"];
+    part(&header, casualties.collect());
+    let left = incident.left.iter().map(|one| vec![one.name.clone(), one.reason.clone()]);
+    part(&["left there", "why"], left.collect());
+    text
+}
+
+pub const EVIDENCE: [&str; 3] = ["lease on", "read by", "is"];
+
+pub fn evidence(seen: &EvidenceView) -> Vec<String> {
+    let says = seen.says.as_ref().map(|says| format!(", and says {says}")).unwrap_or_default();
+    vec![seen.datastore.clone(), seen.witness.clone(), format!("{}{says}", seen.lease)]
+}
+
+fn remarks(casualty: &CasualtyView) -> String {
+    let fresh = casualty.fresh_delta.then(|| "its delta was replaced by an empty one".to_owned());
+    let overlap = casualty.overlapped_until_ms.map(units::time);
+    let overlap = overlap.map(|time| format!("the lost run went on until {time}"));
+    let all: Vec<String> = [casualty.waits.clone(), fresh, overlap].into_iter().flatten().collect();
+    all.join("; ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn an_incident_is_told_in_seconds_from_its_beginning_and_without_empty_parts() {
+        let incident = json!({
+            "cell": "", "number": 3, "host": "h2", "cluster": "main", "open": true,
+            "began_at_ms": 1000, "finding": "dead", "found_at_ms": 7100, "evidence": [], "left": [],
+            "timeline": [{"at_ms": 7100, "what": "found", "summary": "the host is dead"}],
+            "casualties": [{
+                "id": "", "name": "db", "epoch": 1, "fate": "restarted", "detected_at_ms": 1000,
+                "decided_at_ms": 7200, "fenced_at_ms": 7300, "restarted_at_ms": 8050,
+                "restarted_on": "h1", "fresh_delta": false,
+            }],
+        });
+        let told = "\
+incident 3 (open): h2 of main was called silent at 1970-01-01T00:00:01.000Z
+
+WHEN     STEP   WHAT
++6.10 s  found  the host is dead
+
+CONTAINER VM  FATE       DECIDED  FENCED   RESTARTED  ON  REMARKS
+db            restarted  +6.20 s  +6.30 s  +7.05 s    h1
+";
+        assert_eq!(story(&serde_json::from_value(incident).unwrap()), told);
+    }
+}

@@ -1,0 +1,4 @@
+//! Tokens, roles and certificates.
+
+pub mod certificate;
+pub mod token;

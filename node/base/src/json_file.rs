@@ -1,0 +1,87 @@
+//! Small JSON files that carry the number of their format.
+//!
+//! Promises: a file appears whole or not at all; one of another format is an error. Blocks.
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use std::fs::{self, File};
+use std::io::{self, Write as _};
+use std::path::Path;
+
+/// The one that this build reads and writes.
+#[derive(Clone, Copy)]
+pub struct JsonFormat(pub u16);
+
+#[derive(Serialize, Deserialize)]
+struct Versioned<T> {
+    format: u16,
+    #[serde(flatten)]
+    content: T,
+}
+
+impl JsonFormat {
+    /// `None` if there is no such file.
+    pub fn read<T: DeserializeOwned>(self, path: &Path) -> io::Result<Option<T>> {
+        match crate::files::read_bounded(path) {
+            Ok(bytes) => self.parse(&bytes).map(Some),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// On the disk when it answers, if `durable`.
+    pub fn write<T: Serialize>(self, path: &Path, content: &T, durable: bool) -> io::Result<()> {
+        let name = path.file_name().map(|name| name.to_string_lossy()).unwrap_or_default();
+        let making = path.with_file_name(format!(".{name}.{}", crate::randomness::word()));
+        let written = (|| {
+            let mut file = File::create(&making)?;
+            file.write_all(&self.text(content)?)?;
+            if durable {
+                file.sync_all()?;
+            }
+            fs::rename(&making, path)?;
+            if durable && let Some(directory) = path.parent() {
+                crate::files::sync_directory(directory)?;
+            }
+            Ok(())
+        })();
+        if written.is_err() {
+            let _ = fs::remove_file(&making);
+        }
+        written
+    }
+
+    pub fn parse<T: DeserializeOwned>(self, bytes: &[u8]) -> io::Result<T> {
+        let kept: Versioned<T> = serde_json::from_slice(bytes)?;
+        let (found, known) = (kept.format, self.0);
+        if found != known {
+            return Err(io::Error::other(format!(
+                "format {found} is not known, this build reads {known}; run the release that wrote it"
+            )));
+        }
+        Ok(kept.content)
+    }
+
+    pub fn text<T: Serialize>(self, content: &T) -> io::Result<Vec<u8>> {
+        Ok(serde_json::to_vec(&Versioned { format: self.0, content })?)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::collections::BTreeMap;
+
+    #[test]
+    fn a_file_of_another_format_is_an_error_and_one_that_is_missing_is_none() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("kept.json");
+        let read = |format: u16| JsonFormat(format).read::<BTreeMap<String, u64>>(&path);
+        assert_eq!(read(1).unwrap(), None);
+        let content = BTreeMap::from([("count".to_owned(), 7)]);
+        JsonFormat(1).write(&path, &content, true).unwrap();
+        assert_eq!(read(1).unwrap(), Some(content));
+        assert!(read(2).is_err());
+        assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 1, "no draft is left");
+    }
+}

@@ -1,0 +1,27 @@
+//! What the node, the keeper and the switch share: clocks, small files, control sockets, and
+//! facts about the host.
+//!
+//! This crate knows nothing of container VMs.
+
+pub mod address;
+pub mod causes;
+pub mod clock;
+pub mod control;
+pub mod files;
+pub mod json_file;
+pub mod kept_file;
+pub mod limits;
+pub mod mounts;
+pub mod nic;
+pub mod qcow2;
+pub mod randomness;
+pub mod readiness;
+pub mod syslog;
+pub mod tap;
+#[cfg(any(test, feature = "testing"))]
+pub mod testing;
+pub mod topology;
+pub mod validation;
+
+/// Version of berth, as peers and people see it.
+pub const BUILD: &str = env!("CARGO_PKG_VERSION");

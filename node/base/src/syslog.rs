@@ -1,0 +1,60 @@
+//! The `syslog` section of the node's configuration: the local servers that containers may log to.
+
+use crate::address::is_near;
+use berth_model::container::log_driver::SyslogServer;
+use serde::{Deserialize, Serialize};
+
+/// What a node is told of syslog servers.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct SyslogOptions {
+    /// Those of this host, and next to it, that containers may name, as `--log-opt syslog-address` names them:
+    /// `unix:///dev/log`, `udp://127.0.0.1:514`. Others need no mention.
+    pub servers: Vec<String>,
+}
+
+/// A server that is not every tenant's to choose.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "output cannot go to the syslog server {0}, which is the host's own or next to it; choose another, or \
+     name it in the node's option `syslog.servers`"
+)]
+pub struct NearServer(pub String);
+
+impl SyslogOptions {
+    /// The first server that makes no sense.
+    pub fn wrong(&self) -> Option<&str> {
+        let makes_sense = |server: &str| match server.split_once("://") {
+            Some(("udp" | "tcp", address)) => address
+                .rsplit_once(':')
+                .is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok()),
+            Some(("unix", path)) => path.starts_with('/'),
+            Some(_) | None => false,
+        };
+        self.servers.iter().map(String::as_str).find(|server| !makes_sense(server))
+    }
+
+    pub fn names(&self, server: &SyslogServer) -> bool {
+        self.servers.contains(&url(server))
+    }
+
+    /// Refuses what is near by its own words. Where another name leads is seen when it is called.
+    pub fn check(&self, server: &SyslogServer) -> Result<(), NearServer> {
+        let near = match server {
+            SyslogServer::Unix(_) => true,
+            SyslogServer::Udp(address) | SyslogServer::Tcp(address) => {
+                is_near(address.rsplit_once(':').map_or(address.as_str(), |(host, _)| host))
+            }
+        };
+        if near && !self.names(server) { Err(NearServer(url(server))) } else { Ok(()) }
+    }
+}
+
+/// The server in the syntax of `--log-opt syslog-address`.
+pub fn url(server: &SyslogServer) -> String {
+    match server {
+        SyslogServer::Udp(address) => format!("udp://{address}"),
+        SyslogServer::Tcp(address) => format!("tcp://{address}"),
+        SyslogServer::Unix(path) => format!("unix://{path}"),
+    }
+}

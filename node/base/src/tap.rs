@@ -1,0 +1,100 @@
+//! Taps: interfaces whose other end is a file.
+//!
+//! Promises: a tap goes with the last process that has it open, so nobody has to remove it. Does
+//! not: bring it up, or connect it; see [`berth_node_switch::kernel::links`].
+
+use crate::readiness::register;
+use rustix::ioctl::{Opcode, Updater, ioctl, opcode};
+use std::collections::HashSet;
+use std::fs::File;
+use std::io;
+use std::os::fd::OwnedFd;
+use std::os::unix::fs::OpenOptionsExt as _;
+use tokio::io::Interest;
+use tokio::io::unix::AsyncFd;
+
+const DEVICE: &str = "/dev/net/tun";
+/// `TUNSETIFF`, which says that it reads a number, and reads and writes a [`Request`].
+const SET_INTERFACE: Opcode = opcode::write::<i32>(b'T', 202);
+/// `IFF_TAP | IFF_NO_PI`: whole frames, and nothing before them.
+const FRAMES: u16 = 0x1002;
+/// `IFF_VNET_HDR`.
+const HEADS: u16 = 0x4000;
+
+/// `struct ifreq`.
+#[repr(C)]
+struct Request {
+    name: [u8; 16],
+    flags: u16,
+    rest: [u8; 22],
+}
+
+/// Makes the tap, or opens one that is there and nobody has. `heads`: frames have a
+/// `virtio_net_hdr` before them, as QEMU wants it.
+pub fn open(name: &str, heads: bool) -> io::Result<OwnedFd> {
+    let flags = if heads { FRAMES | HEADS } else { FRAMES };
+    let mut request = Request { name: [0; 16], flags, rest: [0; 22] };
+    // The last byte ends the name.
+    let room = request.name[..15].get_mut(..name.len()).ok_or(io::ErrorKind::InvalidInput)?;
+    room.copy_from_slice(name.as_bytes());
+    let mut options = File::options();
+    let file = options.read(true).write(true).custom_flags(libc::O_NONBLOCK).open(DEVICE)?;
+    // SAFETY: the kernel reads and writes a whole `struct ifreq`, which a `Request` is.
+    #[expect(unsafe_code, reason = "a file becomes a tap by an ioctl alone")]
+    unsafe {
+        ioctl(&file, Updater::<SET_INTERFACE, Request>::new(&mut request))?;
+    }
+    Ok(file.into())
+}
+
+/// Those of these interfaces that exist. Needs no rights.
+///
+/// Ask this before an ioctl: for each unknown name in one, the kernel runs modprobe twice and waits for it.
+pub fn existing(names: impl IntoIterator<Item = String>) -> io::Result<Vec<String>> {
+    let mut names = names.into_iter().peekable();
+    if names.peek().is_none() {
+        return Ok(Vec::new());
+    }
+    let table = std::fs::read("/proc/thread-self/net/dev")?;
+    let table = String::from_utf8_lossy(&table);
+    let all: HashSet<&str> =
+        table.lines().filter_map(|line| Some(line.split_once(':')?.0.trim_start())).collect();
+    Ok(names.filter(|name| all.contains(name.as_str())).collect())
+}
+
+/// Whether one of these interfaces is there. Takes no rights.
+pub fn is_any_there(names: impl IntoIterator<Item = String>) -> bool {
+    existing(names).is_ok_and(|found| !found.is_empty())
+}
+
+/// One that this process reads itself.
+pub struct Trunk(AsyncFd<OwnedFd>);
+
+impl Trunk {
+    /// Without heads. Call it inside a runtime.
+    pub fn open(name: &str) -> io::Result<Trunk> {
+        Ok(Trunk(register(open(name, false)?)?))
+    }
+
+    /// The next frame, and how long it is. May be dropped while it waits.
+    pub async fn read(&self, room: &mut [u8]) -> io::Result<usize> {
+        self.0.async_io(Interest::READABLE, |tap| Ok(rustix::io::read(tap, &mut *room)?)).await
+    }
+
+    /// Never waits.
+    pub fn write(&self, frame: &[u8]) -> io::Result<()> {
+        rustix::io::write(self.0.get_ref(), frame)?;
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_interfaces_that_exist_are_listed() {
+        let names = ["l", "lo", "face", "no-such-tap"].map(str::to_owned);
+        assert_eq!(existing(names).unwrap(), ["lo"]);
+    }
+}

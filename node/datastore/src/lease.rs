@@ -1,0 +1,198 @@
+//! The lease file of one host on one datastore: a counter that changes while the host lives.
+//!
+//! ```text
+//! length u16 | envelope { host, boot, counter, duration, standing, obeyed } | zeros up to 512 bytes
+//! ```
+//!
+//! Promises: a renewal is one write of one sector to the same file, on the disk before it counts; a reader that
+//! meets a write in progress finds a wrong checksum and looks again; it reads past this host's caches where the
+//! file system lets it. A lease of version 1 is none, for its keeper obeys no fences; nor is an empty file, which
+//! is how one is withdrawn. Blocks for as long as the datastore does.
+
+use berth_model::HostId;
+use berth_model::availability::FenceNumber;
+use berth_model::availability::witness::Standing;
+use berth_node_base::clock::Millis;
+use berth_wire::codec;
+use berth_wire::envelope::{self, Format};
+use serde::{Deserialize, Serialize};
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
+use std::path::Path;
+
+/// So many obeyed fences fit a lease.
+pub const OBEYED_MAX: usize = 24;
+
+const FORMAT: Format = Format(0x4e02);
+const VERSION: u16 = 2;
+const SECTOR: usize = 512;
+/// Readings that may each meet a write.
+const TRIES: usize = 3;
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Lease {
+    pub host: HostId,
+    /// Of the boot in which the keeper runs.
+    pub boot: String,
+    /// Rises by one with each renewal, from anywhere with each keeper: a change is what counts.
+    pub counter: u64,
+    /// How long it lasts from when it was written.
+    pub lease_ms: Millis,
+    pub standing: Standing,
+    /// No run of these is left; newest first.
+    pub obeyed: Vec<FenceNumber>,
+}
+
+/// What a file can be read into past the page cache.
+#[repr(align(4096))]
+struct Block([u8; 4096]);
+
+/// The file is opened anew each time: what counts is what others find under its name.
+pub fn write(path: &Path, lease: &Lease) -> io::Result<()> {
+    let sealed = envelope::seal(FORMAT, VERSION, &codec::encode(lease));
+    let length = u16::try_from(sealed.len()).ok().filter(|n| usize::from(*n) + 2 <= SECTOR);
+    let length = length.ok_or(io::ErrorKind::InvalidInput)?;
+    let mut sector = [0; SECTOR];
+    sector[..2].copy_from_slice(&length.to_le_bytes());
+    sector[2..2 + sealed.len()].copy_from_slice(&sealed);
+    let file = File::options().write(true).create(true).truncate(false).open(path)?;
+    file.write_all_at(&sector, 0)?;
+    file.sync_data()
+}
+
+/// From now on nobody sees it end. It takes no space.
+pub fn withdraw(path: &Path) -> io::Result<()> {
+    match File::options().write(true).truncate(true).open(path) {
+        Ok(file) => file.sync_data(),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        Err(error) => Err(error),
+    }
+}
+
+/// The lease as it stands on the datastore; `None` if there is none.
+pub fn read(path: &Path) -> io::Result<Option<Lease>> {
+    let mut block = Block([0; 4096]);
+    for _ in 0..TRIES {
+        match read_uncached(path, &mut block) {
+            Ok(0) => break,
+            Ok(length) => {
+                if let Some(lease) = parse(&block.0[..length]) {
+                    return Ok(Some(lease));
+                }
+            }
+            Err(error) if error.kind() == io::ErrorKind::NotFound => break,
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(None)
+}
+
+fn read_uncached(path: &Path, block: &mut Block) -> io::Result<usize> {
+    let direct = File::options().read(true).custom_flags(libc::O_DIRECT).open(path);
+    match direct.and_then(|file| file.read_at(&mut block.0, 0)) {
+        Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
+            let file = File::open(path)?;
+            // Where neither works the file system has no cache, or one that all hosts share.
+            let _ = rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed);
+            file.read_at(&mut block.0, 0)
+        }
+        read => read,
+    }
+}
+
+fn parse(sector: &[u8]) -> Option<Lease> {
+    let (length, rest) = sector.split_first_chunk::<2>()?;
+    let sealed = rest.get(..usize::from(u16::from_le_bytes(*length)))?;
+    let (_, payload) = envelope::open(FORMAT, VERSION..=VERSION, sealed).ok()?;
+    codec::decode(payload, 2 * SECTOR).ok()
+}
+
+/// What is older says nothing of the present; a reading that takes longer hangs.
+pub const FRESH: Millis = 3_000;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use berth_model::Incarnation;
+
+    pub(super) fn lease() -> Lease {
+        Lease {
+            host: HostId::from_bytes([4; 16]),
+            boot: "b".to_owned(),
+            counter: 1,
+            lease_ms: 1000,
+            standing: Standing::Isolated,
+            obeyed: vec![FenceNumber { incarnation: Incarnation(5), count: 6 }],
+        }
+    }
+
+    pub(super) fn sector(version: u16, payload: &[u8]) -> Vec<u8> {
+        let sealed = envelope::seal(FORMAT, version, payload);
+        [&(sealed.len() as u16).to_le_bytes()[..], &sealed].concat()
+    }
+
+    #[test]
+    fn the_longest_lease_is_read_until_it_is_withdrawn() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("lease");
+        withdraw(&path).unwrap();
+        assert_eq!(read(&path).unwrap(), None);
+        let longest = Lease {
+            boot: berth_node_base::clock::boot_id().unwrap(),
+            counter: u64::MAX,
+            lease_ms: u64::MAX,
+            obeyed: vec![FenceNumber { incarnation: Incarnation(!0), count: !0 }; OBEYED_MAX],
+            ..lease()
+        };
+        write(&path, &longest).unwrap();
+        assert_eq!(read(&path).unwrap(), Some(longest));
+        assert_eq!(std::fs::metadata(&path).unwrap().len(), 512);
+        withdraw(&path).unwrap();
+        assert_eq!(read(&path).unwrap(), None);
+    }
+
+    #[test]
+    fn a_lease_in_the_middle_of_a_write_is_not_read() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("lease");
+        write(&path, &lease()).unwrap();
+        let mut bytes = std::fs::read(&path).unwrap();
+        bytes[30] ^= 1;
+        std::fs::write(&path, bytes).unwrap();
+        assert_eq!(read(&path).unwrap(), None);
+    }
+
+    #[test]
+    fn the_bytes_of_version_two_never_change_and_version_one_is_no_lease() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("lease");
+        write(&path, &lease()).unwrap();
+        let bytes = std::fs::read(&path).unwrap();
+        assert_eq!(bytes[..6], [35, 0, 0x02, 0x4e, 2, 0]);
+        let first = [&[16][..], &[4; 16], &[1, b'b'], &[1], &[251, 232, 3]].concat();
+        assert_eq!(bytes[10..37], [&first[..], &[2], &[1, 5, 6]].concat());
+        std::fs::write(&path, sector(1, &first)).unwrap();
+        assert_eq!(read(&path).unwrap(), None);
+    }
+}
+
+/// Whoever reaches a datastore can write there.
+#[cfg(test)]
+mod parsers {
+    use super::tests::{lease, sector};
+    use super::*;
+    use berth_fuzz::Fuzz;
+
+    #[test]
+    fn leases_with_a_sum_that_fits() {
+        let fuzz = Fuzz::new([codec::encode(&lease())]);
+        fuzz.run(|payload| parse(&sector(VERSION, payload)).ok_or("no lease"));
+    }
+
+    #[test]
+    fn files_of_leases() {
+        let fuzz = Fuzz::new([sector(VERSION, &codec::encode(&lease()))]);
+        fuzz.run(|sector| parse(sector).ok_or("no lease"));
+    }
+}

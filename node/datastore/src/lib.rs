@@ -1,0 +1,389 @@
+//! Directories that hold images and container VMs, and which of them this host reaches.
+//!
+//! ```text
+//! <datastore>/berth-datastore.json    which datastore this is, the same to every host
+//! <datastore>/images/<config digest>/<format>/…    <datastore>/containers/<id>/…
+//! <datastore>/layers/<digest>/…    what images are made of
+//! <datastore>/volumes/<folder>/<id>/…    see `berth_node::volumes`
+//! <datastore>/leases/<host>, <host>.fences/…    see `berth_node::keeper`, and `locks`
+//! <datastore>/spool, trash    what is being made or deleted
+//! ```
+//!
+//! Promises: a datastore's marker is made whole or not at all, once, whoever comes first; a
+//! directory that is missing, read-only or another datastore than before is said so by name and
+//! tried again. Does not: mount anything.
+
+pub mod lease;
+pub mod locks;
+mod marker;
+mod mount_point;
+mod registrar;
+
+pub use marker::MARKER;
+pub use registrar::{Look, Reached, ReachedReader, Registrar, RegistrarOptions, Survey};
+
+use berth_model::cluster::host::DatastoreFacts;
+use berth_model::{
+    Bytes, ContainerId, DatastoreId, DatastoreTrouble, HostId, ImageId, LayerId, VolumeId,
+};
+use berth_node_base::files::{is_full, sync_directory};
+use marker::{FORMAT, make_marker, read_marker};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::fs;
+use std::io::{self, Write as _};
+use std::path::{Path, PathBuf};
+
+/// How base disks are made; another way gets another name beside it.
+pub const BASE_FORMAT: &str = "squashfs-lz4-1";
+const DIRECTORIES: [&str; 7] =
+    ["images", "layers", "containers", "volumes", "leases", "spool", "trash"];
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct DatastoreOptions {
+    /// Unique in the cell; the same on every host that reaches it.
+    pub name: String,
+    pub path: PathBuf,
+    /// What kind of storage it is, in the operator's words; may be empty.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub class: String,
+    #[serde(default)]
+    pub labels: BTreeMap<String, String>,
+}
+
+/// One that was reached.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Datastore {
+    pub id: DatastoreId,
+    pub name: String,
+    pub path: PathBuf,
+    pub class: String,
+    pub labels: BTreeMap<String, String>,
+}
+
+/// Why a directory does not serve as a datastore.
+#[derive(Debug, thiserror::Error)]
+pub enum DatastoreError {
+    #[error(
+        "datastore `{name}`: {} is not there; make the directory, or mount it first",
+        path.display()
+    )]
+    Missing { name: String, path: PathBuf },
+    #[error(
+        "datastore `{name}`: {} has no marker; mount it, or start the node if it is new",
+        path.display()
+    )]
+    Unmarked { name: String, path: PathBuf },
+    #[error(
+        "datastore `{name}`: {} is not mounted; mount it, or delete {} to make a new, empty \
+         datastore there",
+        path.display(),
+        record.display()
+    )]
+    NotMounted { name: String, path: PathBuf, record: PathBuf },
+    #[error("datastore `{name}`: {} is not a directory", path.display())]
+    NotADirectory { name: String, path: PathBuf },
+    #[error(
+        "datastore `{name}`: {} cannot be written; mount it read-write or give berth the right",
+        path.display()
+    )]
+    ReadOnly {
+        name: String,
+        path: PathBuf,
+        #[source]
+        source: io::Error,
+    },
+    #[error("datastore `{name}`: no space left in {}; free some", path.display())]
+    Full { name: String, path: PathBuf },
+    #[error(
+        "datastore `{name}`: {} is marked as `{found}`; correct the name or the path",
+        path.display()
+    )]
+    OtherName { name: String, path: PathBuf, found: String },
+    #[error(
+        "datastore `{name}`: marker in {} has format {found}, this build knows {FORMAT}; \
+         run a newer release",
+        path.display()
+    )]
+    UnknownFormat { name: String, path: PathBuf, found: u16 },
+    #[error("datastore `{name}`: marker in {} is damaged: {reason}", path.display())]
+    Damaged { name: String, path: PathBuf, reason: String },
+    #[error(
+        "datastore `{name}`: {} and {} are the same datastore",
+        path.display(),
+        other.display()
+    )]
+    Same { name: String, path: PathBuf, other: PathBuf },
+    #[error("datastore `{name}`: cannot {what} {}", path.display())]
+    Io {
+        name: String,
+        path: PathBuf,
+        what: &'static str,
+        #[source]
+        source: io::Error,
+    },
+}
+
+impl DatastoreError {
+    /// As the fleet is told of it.
+    fn trouble(&self) -> DatastoreTrouble {
+        match self {
+            DatastoreError::Missing { .. }
+            | DatastoreError::Unmarked { .. }
+            | DatastoreError::NotMounted { .. } => DatastoreTrouble::Gone,
+            DatastoreError::ReadOnly { .. } => DatastoreTrouble::ReadOnly,
+            DatastoreError::NotADirectory { .. }
+            | DatastoreError::Full { .. }
+            | DatastoreError::OtherName { .. }
+            | DatastoreError::UnknownFormat { .. }
+            | DatastoreError::Damaged { .. }
+            | DatastoreError::Same { .. }
+            | DatastoreError::Io { .. } => DatastoreTrouble::Unusable,
+        }
+    }
+}
+
+impl Datastore {
+    /// Marks the directory as a datastore unless it is one, and makes what belongs in it.
+    pub fn register(options: &DatastoreOptions) -> Result<Datastore, DatastoreError> {
+        let (name, path) = (options.name.clone(), options.path.clone());
+        match fs::metadata(&path) {
+            Ok(found) if found.is_dir() => {}
+            Ok(_) => return Err(DatastoreError::NotADirectory { name, path }),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                return Err(DatastoreError::Missing { name, path });
+            }
+            Err(source) => {
+                return Err(DatastoreError::Io { name, path, what: "look at", source });
+            }
+        }
+        let marker = match read_marker(options)? {
+            Some(marker) => marker,
+            None => make_marker(options)?,
+        };
+        if marker.name != name {
+            return Err(DatastoreError::OtherName { name, path, found: marker.name });
+        }
+        let (class, labels) = (options.class.clone(), options.labels.clone());
+        let datastore = Datastore { id: marker.id, name, path, class, labels };
+        for directory in DIRECTORIES {
+            let made = fs::create_dir_all(datastore.path.join(directory));
+            made.map_err(|source| trouble(options, "make directories in", source))?;
+        }
+        Ok(datastore)
+    }
+
+    /// The datastore that the directory is now; nothing is written.
+    pub fn find(options: &DatastoreOptions) -> Result<Datastore, DatastoreError> {
+        let DatastoreOptions { name, path, class, labels } = options.clone();
+        match read_marker(options)? {
+            Some(marker) if marker.name == name => {
+                Ok(Datastore { id: marker.id, name, path, class, labels })
+            }
+            Some(marker) => Err(DatastoreError::OtherName { name, path, found: marker.name }),
+            None => Err(DatastoreError::Unmarked { name, path }),
+        }
+    }
+
+    /// Writes to it for a moment, and measures its space.
+    pub fn probe(&self) -> Result<DatastoreFacts, DatastoreError> {
+        let options = DatastoreOptions {
+            name: self.name.clone(),
+            path: self.path.clone(),
+            class: self.class.clone(),
+            labels: self.labels.clone(),
+        };
+        match read_marker(&options)? {
+            Some(marker) if marker.id == self.id => {}
+            Some(marker) => {
+                let (name, path) = (options.name, options.path);
+                return Err(DatastoreError::OtherName { name, path, found: marker.id.to_string() });
+            }
+            // What is there without the marker is the bare mount point.
+            None => {
+                return Err(DatastoreError::Missing { name: options.name, path: options.path });
+            }
+        }
+        let probe = self.spool().join(format!("probe-{}", berth_node_base::randomness::word()));
+        let written = fs::File::create(&probe).and_then(|mut file| {
+            file.write_all(b"berth")?;
+            file.sync_data()
+        });
+        let removed = fs::remove_file(&probe);
+        let full = match written.and(removed) {
+            Ok(()) => false,
+            // A full one still serves what is on it; placement reads its free space.
+            Err(error) if is_full(&error) => true,
+            Err(source) => return Err(trouble(&options, "write to", source)),
+        };
+        let space = rustix::fs::statvfs(&self.path)
+            .map_err(|error| trouble(&options, "measure", error.into()))?;
+        let block = space.f_frsize;
+        let free = if full { 0 } else { space.f_bavail.saturating_mul(block) };
+        Ok(DatastoreFacts {
+            name: self.name.clone(),
+            capacity: Bytes(space.f_blocks.saturating_mul(block)),
+            free: rounded(free),
+            class: self.class.clone(),
+            labels: self.labels.clone(),
+        })
+    }
+
+    /// Where everything of one container VM lies.
+    pub fn container(&self, id: ContainerId) -> PathBuf {
+        self.path.join("containers").join(id.to_string())
+    }
+
+    /// Where one image's base disk and config lie.
+    pub fn image(&self, id: ImageId) -> PathBuf {
+        self.path.join("images").join(id.to_string()).join(BASE_FORMAT)
+    }
+
+    pub fn base(&self, id: ImageId) -> PathBuf {
+        self.image(id).join("base.squashfs")
+    }
+
+    /// Where one layer of images lies.
+    pub fn layer(&self, id: LayerId) -> PathBuf {
+        self.path.join("layers").join(id.to_string())
+    }
+
+    /// Where the volumes of a folder lie.
+    pub fn volumes(&self, folder: &str) -> PathBuf {
+        self.path.join("volumes").join(folder)
+    }
+
+    /// Where everything of one volume lies.
+    pub fn volume(&self, folder: &str, id: VolumeId) -> PathBuf {
+        self.volumes(folder).join(id.to_string())
+    }
+
+    /// For files that are being made; what is found here at start-up is left over.
+    pub fn spool(&self) -> PathBuf {
+        self.path.join("spool")
+    }
+
+    /// For directories that are being deleted.
+    pub fn trash(&self) -> PathBuf {
+        self.path.join("trash")
+    }
+
+    /// Moves a directory into the trash, so that nobody meets half of it; answers where it is to be deleted,
+    /// if it was there.
+    pub fn throw_away(&self, directory: &Path) -> io::Result<Option<PathBuf>> {
+        let name = directory.file_name().unwrap_or_default().to_string_lossy();
+        let grave = self.trash().join(format!("{name}-{}", berth_node_base::randomness::word()));
+        match fs::rename(directory, &grave) {
+            Ok(()) => {
+                directory.parent().map_or(Ok(()), sync_directory)?;
+                Ok(Some(grave))
+            }
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                // Gone already, unless the datastore is: then nothing can be said.
+                fs::metadata(self.trash()).map(|_| None)
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    pub fn lease(&self, host: HostId) -> PathBuf {
+        self.path.join("leases").join(host.to_string())
+    }
+}
+
+/// So that it seldom changes. One that is nearly full is told from one that is.
+fn rounded(free: u64) -> Bytes {
+    let bits = if free >> 30 == 0 { 26 } else { 30 };
+    Bytes(free >> bits << bits)
+}
+
+fn trouble(options: &DatastoreOptions, what: &'static str, source: io::Error) -> DatastoreError {
+    let (name, path) = (options.name.clone(), options.path.clone());
+    if is_full(&source) {
+        DatastoreError::Full { name, path }
+    } else if matches!(
+        source.kind(),
+        io::ErrorKind::PermissionDenied | io::ErrorKind::ReadOnlyFilesystem
+    ) {
+        DatastoreError::ReadOnly { name, path, source }
+    } else {
+        DatastoreError::Io { name, path, what, source }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn options(path: &Path) -> DatastoreOptions {
+        let labels = BTreeMap::from([("tier".to_owned(), "fast".to_owned())]);
+        DatastoreOptions {
+            name: "local-1".into(),
+            path: path.to_owned(),
+            class: "ssd".into(),
+            labels,
+        }
+    }
+
+    #[test]
+    fn a_directory_is_marked_once_and_is_the_same_datastore_ever_after() {
+        let directory = tempfile::tempdir().unwrap();
+        let first = Datastore::register(&options(directory.path())).unwrap();
+        let second = Datastore::register(&options(directory.path())).unwrap();
+        assert_eq!(first, second);
+        let facts = first.probe().unwrap();
+        assert!(facts.capacity.0 > 0);
+        assert_eq!((facts.class.as_str(), facts.labels["tier"].as_str()), ("ssd", "fast"));
+        let left: Vec<_> = fs::read_dir(first.spool()).unwrap().collect();
+        assert!(left.is_empty(), "{left:?}");
+    }
+
+    #[test]
+    fn free_space_is_told_by_the_gibibyte_and_what_is_left_of_the_last_one_more_finely() {
+        assert_eq!(rounded((5 << 30) - 1), Bytes::gib(4));
+        assert_eq!(rounded(1 << 30), Bytes::gib(1));
+        assert_eq!(rounded((1 << 30) - 1), Bytes::mib(960));
+        assert_eq!(rounded((64 << 20) - 1), Bytes::ZERO);
+    }
+
+    #[test]
+    fn hosts_that_come_at_once_agree_on_one_id() {
+        let directory = tempfile::tempdir().unwrap();
+        let ids: Vec<_> = std::thread::scope(|scope| {
+            let register = || Datastore::register(&options(directory.path())).unwrap().id;
+            let threads: Vec<_> = (0..8).map(|_| scope.spawn(register)).collect();
+            threads.into_iter().map(|thread| thread.join().unwrap()).collect()
+        });
+        assert!(ids.iter().all(|id| *id == ids[0]), "{ids:?}");
+    }
+
+    #[test]
+    fn what_is_no_datastore_is_named() {
+        let directory = tempfile::tempdir().unwrap();
+        let missing = Datastore::register(&options(&directory.path().join("gone"))).unwrap_err();
+        assert!(matches!(missing, DatastoreError::Missing { .. }), "{missing}");
+        fs::write(directory.path().join("file"), b"").unwrap();
+        let file = Datastore::register(&options(&directory.path().join("file"))).unwrap_err();
+        assert!(matches!(file, DatastoreError::NotADirectory { .. }), "{file}");
+        Datastore::register(&options(directory.path())).unwrap();
+        let renamed = DatastoreOptions { name: "other".into(), ..options(directory.path()) };
+        let other = Datastore::register(&renamed).unwrap_err();
+        assert!(matches!(other, DatastoreError::OtherName { .. }), "{other}");
+        fs::write(directory.path().join(MARKER), b"{\"format\":9,\"id\":\"datastore-").unwrap();
+        let damaged = Datastore::register(&options(directory.path())).unwrap_err();
+        assert!(matches!(damaged, DatastoreError::Damaged { .. }), "{damaged}");
+    }
+
+    #[test]
+    fn a_read_only_directory_is_said_to_be_so() {
+        // /proc takes no files from anybody, root included.
+        let refused = trouble(
+            &options(Path::new("/proc")),
+            "write to",
+            io::Error::from(io::ErrorKind::ReadOnlyFilesystem),
+        );
+        assert!(matches!(refused, DatastoreError::ReadOnly { .. }), "{refused}");
+        assert!(Datastore::register(&options(Path::new("/proc"))).is_err());
+    }
+}

@@ -1,0 +1,261 @@
+//! The probe of a datastore's locks: whether they hold across hosts, and how long those of a lost host are kept.
+//!
+//! ```text
+//! <datastore>/leases/<host>.lock       locked by the host's keeper before each renewal, as QEMU locks a disk
+//! <datastore>/leases/lock-retention    the longest that any host has measured, in seconds
+//! ```
+//! Each second a node tests the locks of the hosts that follow its own by id, as far as the first that lives.
+//!
+//! Promises: one thread a datastore, which alone waits for it; what is measured outlives the node. Does not:
+//! prove anything for a fence.
+
+mod trial;
+
+use super::{Datastore, DatastoreOptions};
+use crate::lease;
+use berth_metrics::fencing::FencingMetrics;
+use berth_model::HostId;
+use berth_model::availability::Locks;
+use berth_node_base::clock::since_boot_ms;
+use berth_node_base::files::read_bounded;
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io;
+use std::os::fd::AsRawFd as _;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use tokio::sync::watch;
+use trial::{Sample, Trial, Verdict};
+
+const PERIOD: Duration = Duration::from_secs(1);
+/// Hosts that are looked at in one round, where none of them lives.
+const HOSTS_MAX: usize = 8;
+/// Between two looks at which hosts there are, in milliseconds.
+const LISTING_MS: u64 = 10_000;
+const RETENTION: &str = "lock-retention";
+
+/// By the name of the datastore.
+pub type Found = BTreeMap<String, Locks>;
+
+/// The lock of a keeper on one datastore.
+#[derive(Debug, Default)]
+pub struct OwnLock(Option<File>);
+
+struct Prober {
+    options: DatastoreOptions,
+    host: HostId,
+    /// The next few by id, and when they were listed.
+    others: (Vec<HostId>, u64),
+    trials: BTreeMap<HostId, Trial>,
+    found: Locks,
+    metrics: FencingMetrics,
+}
+
+/// The threads end with the last receiver.
+pub fn probe(
+    datastores: &[DatastoreOptions],
+    host: HostId,
+    metrics: &FencingMetrics,
+) -> watch::Receiver<Found> {
+    let (publisher, found) = watch::channel(Found::new());
+    for options in datastores {
+        let (mut prober, publisher) = (Prober::new(options, host, metrics), publisher.clone());
+        let work = move || {
+            while !publisher.is_closed() {
+                prober.round(since_boot_ms);
+                let (name, found) = (prober.options.name.clone(), prober.found);
+                publisher
+                    .send_if_modified(|all| all.insert(name, found).unwrap_or_default() != found);
+                std::thread::park_timeout(PERIOD);
+            }
+        };
+        if let Err(error) = std::thread::Builder::new().name("locks".to_owned()).spawn(work) {
+            tracing::warn!(datastore = options.name, %error, "locks are not probed");
+        }
+    }
+    found
+}
+
+/// Locks one byte, beside whoever else has, until the file is closed. It is the kind of lock that QEMU takes.
+pub fn lock_byte(file: &File, byte: u16) -> io::Result<()> {
+    ask(file, libc::F_OFD_SETLK, libc::F_RDLCK, byte).map(drop)
+}
+
+impl OwnLock {
+    /// Takes it, or again: a file server may have dropped it, and the name may be another file's by now.
+    pub fn hold(&mut self, datastore: &Datastore, host: HostId) -> io::Result<()> {
+        let path = lock_path(datastore, host);
+        let identity = |file: io::Result<fs::Metadata>| file.ok().map(|it| (it.dev(), it.ino()));
+        let named = match fs::metadata(&path) {
+            // While the datastore is away it is kept, or others would take that for its retention.
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+            named => identity(named),
+        };
+        let is_kept =
+            |file: &File| identity(file.metadata()) == named && lock_byte(file, 0).is_ok();
+        if !self.0.as_ref().is_some_and(is_kept) {
+            let file = File::options().read(true).append(true).create(true).open(path)?;
+            lock_byte(&file, 0)?;
+            self.0 = Some(file);
+        }
+        Ok(())
+    }
+}
+
+impl Prober {
+    fn new(options: &DatastoreOptions, host: HostId, metrics: &FencingMetrics) -> Prober {
+        let (options, metrics, trials) = (options.clone(), metrics.clone(), BTreeMap::new());
+        Prober { options, host, others: (Vec::new(), 0), trials, found: Locks::default(), metrics }
+    }
+
+    fn round(&mut self, clock: impl Fn() -> u64) {
+        let tested = Datastore::find(&self.options).map_err(io::Error::other);
+        if let Err(error) = tested.and_then(|datastore| self.test(&datastore, clock)) {
+            // The registrar says what is wrong with a datastore.
+            tracing::debug!(datastore = self.options.name, %error, "locks could not be tested");
+            self.trials.clear();
+        }
+    }
+
+    fn test(&mut self, datastore: &Datastore, clock: impl Fn() -> u64) -> io::Result<()> {
+        if self.others.0.is_empty() || clock() >= self.others.1 + LISTING_MS {
+            self.others = (following(datastore, self.host)?, clock());
+            self.found.retention_seconds = retention(datastore);
+        }
+        let mut before = std::mem::take(&mut self.trials);
+        for other in self.others.0.clone() {
+            let began = clock();
+            let Some(lease) = lease::read(&datastore.lease(other))? else { continue };
+            let is_locked = is_locked(&lock_path(datastore, other))?;
+            self.metrics.locks_tested.inc();
+            let (counter, lease_ms) = (lease.counter, lease.lease_ms);
+            let sample = Sample { began, ended: clock(), counter, lease_ms, is_locked };
+            let mut trial = before.remove(&other).unwrap_or_default();
+            if let Some(verdict) = trial.take(sample) {
+                self.heed(datastore, other, verdict)?;
+            }
+            let lives = trial.lives();
+            self.trials.insert(other, trial);
+            if lives {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    fn heed(&mut self, store: &Datastore, host: HostId, verdict: Verdict) -> io::Result<()> {
+        let datastore = &self.options.name;
+        match verdict {
+            Verdict::Hold if self.found.hold.replace(true) != Some(true) => {
+                tracing::info!(datastore, %host, "locks hold across hosts");
+            }
+            Verdict::Broken if self.found.hold.replace(false) != Some(false) => {
+                tracing::error!(datastore, %host, "the lock of another host does not hold here");
+            }
+            Verdict::Hold | Verdict::Broken => {}
+            Verdict::Retained { seconds } => {
+                tracing::warn!(datastore, %host, seconds, "the lock of a lost host was kept so long");
+                let longest = retention(store);
+                self.found.retention_seconds = longest.max(Some(seconds));
+                if longest < Some(seconds) {
+                    fs::write(leases(store).join(RETENTION), format!("{seconds}\n"))?;
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+fn leases(datastore: &Datastore) -> PathBuf {
+    datastore.path.join("leases")
+}
+
+fn lock_path(datastore: &Datastore, host: HostId) -> PathBuf {
+    leases(datastore).join(format!("{host}.lock"))
+}
+
+fn retention(datastore: &Datastore) -> Option<u32> {
+    let text = read_bounded(&leases(datastore).join(RETENTION)).ok()?;
+    str::from_utf8(&text).ok()?.trim().parse().ok()
+}
+
+/// Hosts with a lock file, from the one after `own` on and round again.
+fn following(datastore: &Datastore, own: HostId) -> io::Result<Vec<HostId>> {
+    let mut hosts: Vec<HostId> = Vec::new();
+    for entry in fs::read_dir(leases(datastore))? {
+        let name = entry?.file_name();
+        let host = name.to_str().and_then(|name| name.strip_suffix(".lock")?.parse().ok());
+        hosts.extend(host.filter(|host: &HostId| *host != own));
+    }
+    hosts.sort_by_key(|host| (*host < own, *host));
+    hosts.truncate(HOSTS_MAX);
+    Ok(hosts)
+}
+
+fn is_locked(path: &Path) -> io::Result<bool> {
+    let tested = File::open(path).and_then(|file| ask(&file, libc::F_OFD_GETLK, libc::F_WRLCK, 0));
+    match tested {
+        Ok(found) => Ok(found != libc::F_UNLCK),
+        // A file system without locks keeps nobody out.
+        Err(error) if matches!(error.raw_os_error(), Some(libc::ENOLCK | libc::EOPNOTSUPP)) => {
+            Ok(false)
+        }
+        Err(error) => Err(error),
+    }
+}
+
+/// Answers the kind of lock that the kernel leaves in the request.
+fn ask(file: &File, command: i32, kind: i32, byte: u16) -> io::Result<i32> {
+    let mut lock = libc::flock {
+        l_type: i16::try_from(kind).map_err(io::Error::other)?,
+        // From the beginning of the file.
+        l_whence: 0,
+        l_start: byte.into(),
+        l_len: 1,
+        l_pid: 0,
+    };
+    // SAFETY: the file is open, and both commands take a pointer to a `flock`, which outlives the call.
+    #[expect(unsafe_code, reason = "rustix has no locks of open file descriptions")]
+    let answer = unsafe { libc::fcntl(file.as_raw_fd(), command, &raw mut lock) };
+    if answer == -1 { Err(io::Error::last_os_error()) } else { Ok(lock.l_type.into()) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use berth_model::availability::witness::Standing;
+
+    #[test]
+    fn a_lock_is_found_to_hold_to_be_kept_and_to_be_broken() {
+        let directory = tempfile::tempdir().unwrap();
+        let (name, path) = ("shared".to_owned(), directory.path().to_owned());
+        let options = DatastoreOptions { name, path, ..DatastoreOptions::default() };
+        let datastore = Datastore::register(&options).unwrap();
+        let [host, own] = [1, 2].map(|n| HostId::from_bytes([n; 16]));
+        let metrics = FencingMetrics::register(&berth_metrics::Registry::new()).unwrap();
+        let (mut prober, mut second, mut counter) = (Prober::new(&options, own, &metrics), 0, 0);
+        let mut check = |seconds, renews| {
+            for _ in 0..seconds {
+                (second, counter) = (second + 1, counter + u64::from(renews));
+                let (boot, standing, obeyed) = (String::new(), Standing::Connected, Vec::new());
+                let lease =
+                    lease::Lease { host, boot, counter, lease_ms: 10_000, standing, obeyed };
+                lease::write(&datastore.lease(host), &lease).unwrap();
+                prober.round(|| second * 1000);
+            }
+            (prober.found.hold, prober.found.retention_seconds)
+        };
+        let mut lock = OwnLock::default();
+        lock.hold(&datastore, host).unwrap();
+        lock.hold(&datastore, host).unwrap();
+        assert_eq!(check(3, true), (Some(true), None));
+        assert_eq!(check(19, false), (Some(true), None));
+        // As a file server would; a process that another test starts may have the file for a moment.
+        ask(lock.0.as_ref().unwrap(), libc::F_OFD_SETLK, libc::F_UNLCK, 0).unwrap();
+        assert_eq!(check(1, false), (Some(true), Some(20)));
+        assert_eq!(check(6, true), (Some(false), Some(20)));
+        lock.hold(&datastore, host).unwrap();
+        assert_eq!((check(2, true), retention(&datastore)), ((Some(true), Some(20)), Some(20)));
+    }
+}

@@ -1,0 +1,117 @@
+//! What follows from the lease and the lock of one other host, as they are seen second by second.
+//!
+//! Promises: locks are broken only by a lock that is free again and again between renewals of one keeper. A
+//! retention is measured only of a host that was seen to live with its lock, that stayed away for a whole lease,
+//! and that was looked at when its lock went. Pure.
+
+use crate::lease::FRESH;
+use berth_node_base::clock::Millis;
+
+/// Renewals in a row without a lock.
+const UNLOCKED_MAX: u32 = 3;
+/// Counters that are further apart are of two keepers.
+const RENEWALS_MAX: u64 = 1000;
+
+/// The lease was read, then the lock tested.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Sample {
+    pub began: Millis,
+    pub ended: Millis,
+    pub counter: u64,
+    pub lease_ms: Millis,
+    pub is_locked: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Verdict {
+    Hold,
+    Broken,
+    /// From its last renewal until the lock was free.
+    Retained {
+        seconds: u32,
+    },
+}
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct Trial {
+    last: Option<Sample>,
+    /// When its lease was last seen to change.
+    renewed: Option<Millis>,
+    unlocked: u32,
+    /// When the lock went, if it did since that renewal.
+    freed: Option<Millis>,
+}
+
+impl Trial {
+    pub fn take(&mut self, sample: Sample) -> Option<Verdict> {
+        // Nobody knows what happened while this host did not look.
+        let last =
+            self.last.filter(|last| sample.ended.saturating_sub(last.began) <= last.lease_ms);
+        let renewals = last.map(|last| sample.counter.wrapping_sub(last.counter));
+        let Some(last) = last.filter(|_| renewals <= Some(RENEWALS_MAX)) else {
+            *self = Trial { last: Some(sample), ..Trial::default() };
+            return None;
+        };
+        self.last = Some(sample);
+        if renewals != Some(0) {
+            (self.renewed, self.freed) = (Some(sample.began), None);
+        }
+        if last.is_locked && !sample.is_locked {
+            self.freed = Some(sample.ended);
+        }
+        if renewals != Some(0) {
+            // The test before lies between two renewals; this one may come after the host's end.
+            self.unlocked = if last.is_locked { 0 } else { self.unlocked.saturating_add(1) };
+            let broken = (self.unlocked >= UNLOCKED_MAX).then_some(Verdict::Broken);
+            return broken.or(last.is_locked.then_some(Verdict::Hold));
+        }
+        let lost =
+            self.renewed.filter(|then| sample.began.saturating_sub(*then) >= sample.lease_ms)?;
+        let seconds = self.freed.take()?.saturating_sub(lost).saturating_add(500) / 1000;
+        Some(Verdict::Retained { seconds: u32::try_from(seconds).unwrap_or(u32::MAX) })
+    }
+
+    /// Whether it has renewed of late.
+    pub fn lives(&self) -> bool {
+        let both = self.last.zip(self.renewed);
+        both.is_some_and(|(last, renewed)| last.began.saturating_sub(renewed) <= FRESH)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A sign a second, with leases of four: `R` and `r` renewed, `S` and `s` the same, `n` of a new keeper, `.` not
+    /// looked at; capitals are locked. Answers the verdicts but `Hold`.
+    fn check(seen: &str) -> Vec<Verdict> {
+        let (mut trial, mut counter, mut verdicts) = (Trial::default(), 0, Vec::new());
+        for (second, sign) in (0..).zip(seen.chars()).filter(|(_, sign)| *sign != '.') {
+            counter += u64::from("Rr".contains(sign)) + u64::from(sign == 'n') * 1_000_000;
+            let (began, is_locked) = (second * 1000, sign.is_uppercase());
+            let sample = Sample { began, ended: began, counter, lease_ms: 4000, is_locked };
+            verdicts.extend(trial.take(sample).filter(|verdict| *verdict != Verdict::Hold));
+        }
+        verdicts
+    }
+
+    #[test]
+    fn a_retention_is_from_the_last_renewal_until_the_lock_is_free() {
+        for (seen, seconds) in [("RRrsssss", 0), ("RRRssssss", 1), ("RRRSSSSSSSSsss", 9)] {
+            assert_eq!(check(seen), [Verdict::Retained { seconds }], "{seen}");
+        }
+    }
+
+    #[test]
+    fn nothing_is_measured_of_a_host_that_returns_or_was_not_seen_to_go() {
+        for seen in ["RRRssRRR", "RRRSSSSSSRR", "SSSSSSssssss", "RRRS.....sssssss", "RRRnnnnn"] {
+            assert_eq!(check(seen), [], "{seen}");
+        }
+    }
+
+    #[test]
+    fn locks_are_broken_where_one_that_renews_again_and_again_has_none() {
+        assert_eq!(check("RrrRrrR"), []);
+        assert_eq!(check("rrsrr"), [Verdict::Broken]);
+    }
+}

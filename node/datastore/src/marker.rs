@@ -1,0 +1,83 @@
+//! The file that says which datastore a directory is, the same to every host.
+
+use super::{DatastoreError, DatastoreOptions, trouble};
+use berth_model::DatastoreId;
+use berth_node_base::files::{read_bounded, sync_directory, write_durably};
+use serde::{Deserialize, Serialize};
+use std::fs;
+use std::io;
+
+pub const MARKER: &str = "berth-datastore.json";
+/// Version of the marker and of the layout that it stands for.
+pub(super) const FORMAT: u16 = 1;
+
+#[derive(Serialize, Deserialize)]
+pub(super) struct Marker {
+    pub format: u16,
+    pub id: DatastoreId,
+    pub name: String,
+}
+
+pub(super) fn read_marker(options: &DatastoreOptions) -> Result<Option<Marker>, DatastoreError> {
+    let bytes = match read_bounded(&options.path.join(MARKER)) {
+        Ok(bytes) => bytes,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        Err(source) => return Err(trouble(options, "read the marker of", source)),
+    };
+    parse(options, &bytes).map(Some)
+}
+
+fn parse(options: &DatastoreOptions, marker: &[u8]) -> Result<Marker, DatastoreError> {
+    let (name, path) = (options.name.clone(), options.path.clone());
+    let marker: Marker = match serde_json::from_slice(marker) {
+        Ok(marker) => marker,
+        Err(error) => {
+            return Err(DatastoreError::Damaged { name, path, reason: error.to_string() });
+        }
+    };
+    if marker.format != FORMAT {
+        return Err(DatastoreError::UnknownFormat { name, path, found: marker.format });
+    }
+    Ok(marker)
+}
+
+/// Linking a whole file into place is atomic and fails if another host was faster, on NFS too.
+pub(super) fn make_marker(options: &DatastoreOptions) -> Result<Marker, DatastoreError> {
+    let ours = Marker {
+        format: FORMAT,
+        id: DatastoreId::random(&mut rand::rng()),
+        name: options.name.clone(),
+    };
+    let draft = options.path.join(format!(".{MARKER}.{}", berth_node_base::randomness::word()));
+    let made = write_durably(&draft, &serde_json::to_vec_pretty(&ours).unwrap_or_default())
+        .and_then(|()| fs::hard_link(&draft, options.path.join(MARKER)));
+    let removed = fs::remove_file(&draft);
+    match made {
+        Ok(()) => {
+            removed
+                .and_then(|()| sync_directory(&options.path))
+                .map_err(|source| trouble(options, "write the marker of", source))?;
+            Ok(ours)
+        }
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
+            read_marker(options)?.ok_or_else(|| trouble(options, "read the marker of", error))
+        }
+        Err(source) => Err(trouble(options, "write the marker of", source)),
+    }
+}
+
+/// Whoever reaches a datastore can write there.
+#[cfg(test)]
+mod parsers {
+    use super::*;
+
+    #[test]
+    fn markers() {
+        let id = DatastoreId::from_bytes([1; 16]);
+        let marker = Marker { format: FORMAT, id, name: "shared".to_owned() };
+        let seed = serde_json::to_vec_pretty(&marker).unwrap();
+        let words = ["null", "-1", "65537", "\\u0000", "[[[[", "{\"\":"];
+        let options = DatastoreOptions::default();
+        berth_fuzz::Fuzz::new([seed]).with_words(&words).run(|input| parse(&options, input));
+    }
+}

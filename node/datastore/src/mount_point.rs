@@ -1,0 +1,67 @@
+//! Keeps a node that starts before a datastore is mounted from making a new datastore in the bare mount point.
+//!
+//! `<state directory>/mounts/<datastore>` names the mount point that last held the datastore. It is no symbolic link,
+//! which would lead whoever copies the state directory into `/`.
+
+use super::{Datastore, DatastoreError, DatastoreOptions};
+use berth_node_base::mounts;
+use std::ffi::OsString;
+use std::fs;
+use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
+use std::path::{Path, PathBuf};
+
+/// As [`Datastore::register`], but a directory without a marker is missing while its last mount is.
+pub(super) fn register(
+    options: &DatastoreOptions,
+    records: &Path,
+) -> Result<Datastore, DatastoreError> {
+    let record = records.join(&options.name);
+    // First, because looking may make an automount appear.
+    let is_unmarked = matches!(Datastore::find(options), Err(DatastoreError::Unmarked { .. }));
+    let (mounts, before) = (mounts::here().unwrap_or_default(), recorded(&record));
+    let path = options.path.canonicalize().unwrap_or_else(|_| options.path.clone());
+    let now = mounts::holding(&mounts, &path).map(|mount| &mount.point);
+    let is_gone =
+        |before: &Path| path.starts_with(before) && now.is_some_and(|now| !now.starts_with(before));
+    if is_unmarked && before.as_deref().is_some_and(is_gone) {
+        return Err(DatastoreError::NotMounted { name: options.name.clone(), path, record });
+    }
+    let datastore = Datastore::register(options)?;
+    if let Some(now) = now.filter(|now| Some(*now) != before.as_ref()) {
+        let partial = records.join(format!(".{}", options.name));
+        let written = fs::create_dir_all(records)
+            .and_then(|()| fs::write(&partial, now.as_os_str().as_bytes()))
+            .and_then(|()| fs::File::open(&partial)?.sync_data())
+            .and_then(|()| fs::rename(&partial, &record));
+        if let Err(error) = written {
+            tracing::warn!(record = %record.display(), %error, "cannot record a datastore's mount");
+        }
+    }
+    Ok(datastore)
+}
+
+fn recorded(record: &Path) -> Option<PathBuf> {
+    fs::read(record).ok().map(|bytes| OsString::from_vec(bytes).into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_bare_mount_point_is_not_made_a_datastore() {
+        let (state, bare) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let (name, path) = ("shared".to_owned(), bare.path().canonicalize().unwrap());
+        let record = state.path().join(&name);
+        fs::write(&record, path.as_os_str().as_bytes()).unwrap();
+        let options = DatastoreOptions { name, path, ..DatastoreOptions::default() };
+        let refusal = register(&options, state.path()).unwrap_err().to_string();
+        assert!(refusal.contains("is not mounted"), "{refusal}");
+        assert_eq!(fs::read_dir(bare.path()).unwrap().count(), 0);
+
+        fs::remove_file(&record).unwrap();
+        register(&options, state.path()).unwrap();
+        assert!(options.path.starts_with(recorded(&record).unwrap()));
+        assert!(record.symlink_metadata().unwrap().is_file());
+    }
+}

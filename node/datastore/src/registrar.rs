@@ -1,0 +1,365 @@
+//! Which of the configured datastores this host reaches, looked at again and again.
+//!
+//! Promises: a datastore whose server is gone may hold up whoever touches it, but not a survey: each is looked
+//! at by a thread of its own. One that is slow again and again is said to be so, for the fleet puts nothing new
+//! there; what lies there is served as before. One that has not answered for long, or for some seconds while
+//! the keeper has lost its lease there, is gone to whatever is still to start.
+
+use super::{Datastore, DatastoreError, DatastoreOptions, mount_point};
+use berth_model::cluster::host::DatastoreFacts;
+use berth_model::{DatastoreId, DatastoreTrouble};
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+/// Who takes so long for a few bytes is slow.
+const SLOW: Duration = Duration::from_secs(5);
+/// So many surveys in a row have to find a datastore slow until it is held for that, or fast again.
+const SURVEYS: u32 = 3;
+/// Who has not answered for so long may never do so, as a server that is gone.
+const GONE: Duration = Duration::from_secs(60);
+
+/// Every datastore that the host reaches now.
+pub type Reached = BTreeMap<DatastoreId, Arc<Datastore>>;
+
+/// What readers hold: always the newest, never waited for.
+pub type ReachedReader = watch::Receiver<Arc<Reached>>;
+
+/// Registers and probes the configured datastores again and again; the only one to say what is
+/// reached.
+pub struct Registrar {
+    datastores: Vec<Watched>,
+    publisher: watch::Sender<Arc<Reached>>,
+}
+
+/// Outcome of one look at every datastore.
+pub struct Survey {
+    /// Those that are reached, slow ones too.
+    pub facts: BTreeMap<DatastoreId, DatastoreFacts>,
+    /// In the order of the configuration.
+    pub looks: Vec<Look>,
+}
+
+/// How a configured datastore was found.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Look {
+    pub datastore: String,
+    /// Until now, if it has not answered.
+    pub took: Duration,
+    /// Capacity and free in bytes, if it is one of [`Survey::facts`].
+    pub space: Option<(u64, u64)>,
+    pub trouble: Option<DatastoreTrouble>,
+}
+
+/// The part of a node's settings that a [`Registrar`] needs.
+pub struct RegistrarOptions<'a> {
+    pub datastores: &'a [DatastoreOptions],
+    /// Mount points are recorded below it.
+    pub state_directory: &'a Path,
+}
+
+impl Registrar {
+    pub fn new<'a>(options: impl Into<RegistrarOptions<'a>>) -> (Registrar, ReachedReader) {
+        let RegistrarOptions { datastores, state_directory } = options.into();
+        Registrar::of(datastores, Some(&state_directory.join("mounts")))
+    }
+
+    fn of(configured: &[DatastoreOptions], links: Option<&Path>) -> (Registrar, ReachedReader) {
+        let (publisher, reader) = watch::channel(Arc::default());
+        let datastores = configured.iter().map(|options| Watched::new(options, links)).collect();
+        (Registrar { datastores, publisher }, reader)
+    }
+
+    /// Blocks for a moment; for some seconds where a datastore begins to hang, and not again.
+    pub fn survey(&mut self) -> Survey {
+        self.survey_with(|_| false)
+    }
+
+    /// `has_lapsed` says by the name of a datastore whether the keeper has lost its lease there.
+    pub fn survey_with(&mut self, has_lapsed: impl Fn(&str) -> bool) -> Survey {
+        let mut survey = Survey { facts: BTreeMap::new(), looks: Vec::new() };
+        let mut reached = Reached::new();
+        for watched in &mut self.datastores {
+            let took = watched.look(&reached);
+            let trouble = watched.trouble(took, has_lapsed(&watched.options.name));
+            let mut space = None;
+            if let Some((datastore, facts)) = watched.reached() {
+                reached.insert(datastore.id, datastore.clone());
+                if trouble != Some(DatastoreTrouble::Gone) {
+                    space = Some((facts.capacity.0, facts.free.0));
+                    survey.facts.insert(datastore.id, facts.clone());
+                }
+            }
+            let datastore = watched.options.name.clone();
+            survey.looks.push(Look { datastore, took, space, trouble });
+        }
+        self.publisher.send_if_modified(|held| {
+            let differs = **held != reached;
+            if differs {
+                *held = Arc::new(reached);
+            }
+            differs
+        });
+        survey
+    }
+}
+
+type Found = (Arc<Datastore>, DatastoreFacts);
+
+/// One configured datastore.
+struct Watched {
+    options: DatastoreOptions,
+    /// See [`mount_point`].
+    links: Option<PathBuf>,
+    /// As it was when it last answered well.
+    found: Option<Found>,
+    /// Why it is not reached.
+    refused: Option<Refused>,
+    pace: Pace,
+    /// A look that has not come to its end.
+    begun: Option<Begun>,
+}
+
+struct Refused {
+    trouble: DatastoreTrouble,
+    /// As it was logged.
+    text: String,
+}
+
+struct Begun {
+    since: Instant,
+    /// How long it took, and what was found.
+    answer: mpsc::Receiver<(Duration, Result<Found, DatastoreError>)>,
+}
+
+impl Watched {
+    fn new(options: &DatastoreOptions, links: Option<&Path>) -> Watched {
+        let (options, links) = (options.clone(), links.map(Path::to_owned));
+        Watched { options, links, found: None, refused: None, pace: Pace::default(), begun: None }
+    }
+
+    fn reached(&self) -> Option<&Found> {
+        self.found.as_ref().filter(|_| self.refused.is_none())
+    }
+
+    /// `took` is what the last look said.
+    fn trouble(&self, took: Duration, has_lapsed: bool) -> Option<DatastoreTrouble> {
+        let patience = if has_lapsed { SLOW } else { GONE };
+        match &self.refused {
+            Some(refused) => Some(refused.trouble),
+            None if self.found.is_none() => Some(DatastoreTrouble::Gone),
+            None if self.begun.is_some() && took >= patience => Some(DatastoreTrouble::Gone),
+            None => self.pace.slow.then_some(DatastoreTrouble::Slow),
+        }
+    }
+
+    /// Waits for a new look, but for none a second time; answers how long it took until now. While one has
+    /// not come to its end, the datastore is as it was.
+    fn look(&mut self, reached: &Reached) -> Duration {
+        let (begun, patience) = match self.begun.take() {
+            Some(begun) => (begun, Duration::ZERO),
+            None => (self.begin(), SLOW),
+        };
+        let took = match begun.answer.recv_timeout(patience) {
+            Ok((took, outcome)) => {
+                self.heard(outcome, reached);
+                took
+            }
+            Err(RecvTimeoutError::Timeout) => {
+                let took = begun.since.elapsed();
+                self.begun = Some(begun);
+                took
+            }
+            // The machine had no thread for it; the next survey tries again.
+            Err(RecvTimeoutError::Disconnected) => begun.since.elapsed(),
+        };
+        self.judge(took);
+        took
+    }
+
+    fn begin(&self) -> Begun {
+        let (tell, answer) = mpsc::channel();
+        let registered = self.found.as_ref().map(|(datastore, _)| datastore.clone());
+        let (options, links, since) = (self.options.clone(), self.links.clone(), Instant::now());
+        let look = move || {
+            let outcome = find(registered, &options, links.as_deref());
+            // Nobody listens only when the node ends.
+            let _ = tell.send((since.elapsed(), outcome));
+        };
+        if let Err(error) = std::thread::Builder::new().name("datastore".into()).spawn(look) {
+            tracing::warn!(datastore = self.options.name, %error, "datastore is not looked at");
+        }
+        Begun { since, answer }
+    }
+
+    fn heard(&mut self, outcome: Result<Found, DatastoreError>, reached: &Reached) {
+        let name = &self.options.name;
+        let outcome = outcome.and_then(|found| match reached.get(&found.0.id) {
+            None => Ok(found),
+            Some(other) => {
+                let (path, other) = (self.options.path.clone(), other.path.clone());
+                Err(DatastoreError::Same { name: name.clone(), path, other })
+            }
+        });
+        match outcome {
+            Ok(found) => {
+                if self.refused.take().is_some() {
+                    tracing::info!(datastore = name, "datastore is reached again");
+                }
+                self.found = Some(found);
+            }
+            // Once for each new trouble, not every ten seconds.
+            Err(error) => {
+                let (trouble, text) = (error.trouble(), error.to_string());
+                if self.refused.as_ref().is_none_or(|refused| refused.text != text) {
+                    tracing::error!(datastore = name, error = text, "datastore is not reached");
+                    self.refused = Some(Refused { trouble, text });
+                }
+            }
+        }
+    }
+
+    fn judge(&mut self, took: Duration) {
+        if !self.pace.turned(took) {
+            return;
+        }
+        let (datastore, seconds) = (&self.options.name, took.as_secs_f64());
+        if self.pace.slow {
+            tracing::warn!(datastore, seconds, "datastore is slow; nothing new is placed there");
+        } else {
+            tracing::info!(datastore, seconds, "datastore is fast again");
+        }
+    }
+}
+
+/// Registers it if that was not done yet, and writes to it.
+fn find(
+    registered: Option<Arc<Datastore>>,
+    options: &DatastoreOptions,
+    links: Option<&Path>,
+) -> Result<Found, DatastoreError> {
+    let datastore = match (registered, links) {
+        (Some(datastore), _) => datastore,
+        (None, Some(links)) => Arc::new(mount_point::register(options, links)?),
+        (None, None) => Arc::new(Datastore::register(options)?),
+    };
+    let facts = datastore.probe()?;
+    Ok((datastore, facts))
+}
+
+/// Whether a datastore is slow, by what the last surveys found.
+#[derive(Default)]
+struct Pace {
+    slow: bool,
+    /// Surveys in a row that found it otherwise.
+    against: u32,
+}
+
+impl Pace {
+    /// Whether this survey changes what is held of it.
+    fn turned(&mut self, took: Duration) -> bool {
+        self.against = if (took >= SLOW) == self.slow { 0 } else { self.against + 1 };
+        let turned = self.against == SURVEYS;
+        if turned {
+            *self = Pace { slow: !self.slow, against: 0 };
+        }
+        turned
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::fs;
+
+    fn registrar(path: &Path) -> (Registrar, ReachedReader) {
+        Registrar::of(
+            &[DatastoreOptions {
+                name: "local-1".into(),
+                path: path.to_owned(),
+                ..DatastoreOptions::default()
+            }],
+            None,
+        )
+    }
+
+    #[test]
+    fn an_unmounted_datastore_is_missed_and_found_again() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("mount");
+        fs::create_dir(&path).unwrap();
+        let (mut registrar, reader) = registrar(&path);
+        assert_eq!(registrar.survey().facts.len(), 1);
+        assert_eq!(reader.borrow().len(), 1);
+        let aside = directory.path().join("aside");
+        fs::rename(&path, &aside).unwrap();
+        fs::create_dir(&path).unwrap();
+        let survey = registrar.survey();
+        assert!(survey.facts.is_empty());
+        let [Look { datastore, space: None, trouble, .. }] = &survey.looks[..] else {
+            panic!("{:?}", survey.looks);
+        };
+        assert_eq!((datastore.as_str(), *trouble), ("local-1", Some(DatastoreTrouble::Gone)));
+        assert!(reader.borrow().is_empty());
+        fs::remove_dir(&path).unwrap();
+        fs::rename(&aside, &path).unwrap();
+        assert_eq!(registrar.survey().facts.len(), 1);
+        assert_eq!(reader.borrow().len(), 1);
+    }
+
+    /// As if the last look had begun so long ago; it ends when the sender is dropped.
+    fn hang(
+        registrar: &mut Registrar,
+        since: Duration,
+    ) -> mpsc::Sender<(Duration, Result<Found, DatastoreError>)> {
+        let (hangs, answer) = mpsc::channel();
+        registrar.datastores[0].begun = Some(Begun { since: Instant::now() - since, answer });
+        hangs
+    }
+
+    #[test]
+    fn a_datastore_that_hangs_is_called_slow_until_it_is_fast_again_and_holds_up_nobody() {
+        let directory = tempfile::tempdir().unwrap();
+        let (mut registrar, reader) = registrar(directory.path());
+        assert_eq!(registrar.survey().looks[0].trouble, None);
+        let hangs = hang(&mut registrar, SLOW);
+        let mut look = || {
+            let survey = registrar.survey();
+            assert_eq!(survey.facts.len(), 1, "what lies there can start");
+            survey.looks[0].trouble
+        };
+        let slow = Some(DatastoreTrouble::Slow);
+        assert_eq!([(); 3].map(|()| look()), [None, None, slow]);
+        drop(hangs);
+        assert_eq!([(); 4].map(|()| look()), [slow, slow, slow, None]);
+        assert_eq!(reader.borrow().len(), 1);
+    }
+
+    #[test]
+    fn a_datastore_whose_lease_has_lapsed_is_gone_if_it_hangs_as_well() {
+        let directory = tempfile::tempdir().unwrap();
+        let (mut registrar, _reader) = registrar(directory.path());
+        assert_eq!(registrar.survey_with(|_| true).facts.len(), 1);
+        let _hangs = hang(&mut registrar, SLOW);
+        assert_eq!(registrar.survey_with(|_| true).looks[0].trouble, Some(DatastoreTrouble::Gone));
+    }
+
+    #[test]
+    fn a_datastore_without_an_answer_for_long_is_gone_until_it_answers() {
+        let directory = tempfile::tempdir().unwrap();
+        let (mut registrar, reader) = registrar(directory.path());
+        registrar.survey();
+        let hangs = hang(&mut registrar, GONE);
+        let survey = registrar.survey();
+        assert!(survey.facts.is_empty());
+        assert_eq!(survey.looks[0].trouble, Some(DatastoreTrouble::Gone));
+        assert_eq!(reader.borrow().len(), 1, "what runs there is served");
+        drop(hangs);
+        registrar.survey();
+        assert_eq!(registrar.survey().facts.len(), 1);
+    }
+}

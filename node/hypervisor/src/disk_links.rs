@@ -1,0 +1,33 @@
+//! Links in a run's directory that tell the keeper where a moved volume is stored.
+//!
+//! ```text
+//! <run>/<id>/<epoch>/copy.<serial>     the disk that the volume is being mirrored to
+//! <run>/<id>/<epoch>/disk.<serial>     the same disk, once the VM uses only that one
+//! ```
+//!
+//! A link is created before the VM writes to its target.
+
+use berth_node_base::files::found;
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+/// The machine is about to write `target` as well as the volume with this serial number.
+pub fn mirror_begins(run_directory: &Path, serial: &str, target: &Path) -> io::Result<()> {
+    let (copy, _) = links(run_directory, serial);
+    found(fs::remove_file(&copy))?;
+    std::os::unix::fs::symlink(target, copy)
+}
+
+/// It goes on with the copy alone, or without it. Where that cannot be said, both disks go on counting.
+pub fn mirror_ends(run_directory: &Path, serial: &str, with_copy: bool) {
+    let (copy, disk) = links(run_directory, serial);
+    let said = if with_copy { fs::rename(&copy, disk) } else { fs::remove_file(&copy) };
+    if let Err(error) = found(said) {
+        tracing::warn!(link = %copy.display(), %error, "the keeper is not told where a volume is");
+    }
+}
+
+/// The paths of the `copy` link and the `disk` link.
+pub fn links(run_directory: &Path, serial: &str) -> (PathBuf, PathBuf) {
+    (run_directory.join(format!("copy.{serial}")), run_directory.join(format!("disk.{serial}")))
+}

@@ -1,0 +1,309 @@
+//! A volume's disk as QEMU has it open, by what its monitor says: a *node*, in QEMU's words.
+//!
+//! | node | is |
+//! |---|---|
+//! | `<serial>`, `<serial>.2` | the disk; while it is copied there are both, and its device says which it is |
+//! | `<serial>.shown` | the scratch of a backup, with the export and the job of that name |
+//!
+//! Promises: whatever is said is taken as the word of somebody who may have broken out of a guest.
+
+use super::qmp::{Monitor, malformed};
+use crate::MonitorError;
+use berth_model::{Bytes, Timestamp, VolumeSnapshot};
+use serde_json::{Value, json};
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// Between two looks at what is ending.
+const PAUSE: Duration = Duration::from_millis(10);
+/// So often something is told to end; what is ending already refuses that.
+const ROUNDS_MAX: u32 = 1000;
+
+/// What tells since when a backup is to know the changes; no mark has such a name.
+pub const SINCE: &str = "since";
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Node {
+    pub name: String,
+    pub size: Bytes,
+    pub read_only: bool,
+    /// The oldest first.
+    pub snapshots: Vec<VolumeSnapshot>,
+    /// Names of dirty bitmaps, and whether each tells all that changed.
+    pub bitmaps: BTreeMap<String, bool>,
+}
+
+impl Node {
+    /// The disk of the volume with this serial number; `None` if it is not open here.
+    pub async fn find(monitor: &Monitor, serial: &str) -> Result<Option<Node>, MonitorError> {
+        let nodes = named_nodes(monitor).await?;
+        match (Node::read(&nodes, serial)?, Node::read(&nodes, &second(serial))?) {
+            (Some(first), Some(second)) => {
+                let disks = monitor.execute("query-block", Value::Null).await?;
+                let current = under_device(&disks, serial);
+                let mut both = [first, second].into_iter();
+                let current = both.find(|node| Some(node.name.as_str()) == current);
+                current.map(Some).ok_or_else(|| malformed(&disks.to_string()))
+            }
+            (first, second) => Ok(first.or(second)),
+        }
+    }
+
+    /// As [`Node::find`], where it has to be.
+    pub async fn of(monitor: &Monitor, serial: &str) -> Result<Node, MonitorError> {
+        Node::find(monitor, serial).await?.ok_or_else(|| not_open(serial))
+    }
+
+    /// The copy of a disk, which has to be there.
+    pub async fn of_copy(monitor: &Monitor, name: &str) -> Result<Node, MonitorError> {
+        Node::read(&named_nodes(monitor).await?, name)?.ok_or_else(|| not_open(name))
+    }
+
+    /// The one of this name in an answer to `query-named-block-nodes`.
+    pub fn read(said: &Value, name: &str) -> Result<Option<Node>, MonitorError> {
+        let Some(nodes) = said.as_array() else { return Err(malformed(&said.to_string())) };
+        let Some(node) = nodes.iter().find(|node| text(node, "node-name") == Some(name)) else {
+            return Ok(None);
+        };
+        let read = || {
+            let size = Bytes(node.pointer("/image/virtual-size")?.as_u64()?);
+            let snapshots = list(node.pointer("/image/snapshots")).iter().map(snapshot);
+            // Jobs of QEMU have some of their own, without names.
+            let bitmaps = list(node.get("dirty-bitmaps")).iter();
+            let bitmaps = bitmaps.filter(|found| found.get("name").is_some()).map(bitmap);
+            Some(Node {
+                name: name.to_owned(),
+                size,
+                read_only: node.get("ro")?.as_bool()?,
+                snapshots: snapshots.collect::<Option<_>>()?,
+                bitmaps: bitmaps.collect::<Option<_>>()?,
+            })
+        };
+        read().map(Some).ok_or_else(|| malformed(&node.to_string()))
+    }
+
+    /// The name that a copy of it gets.
+    pub fn copy(&self, serial: &str) -> String {
+        if self.name == serial { second(serial) } else { serial.to_owned() }
+    }
+
+    /// Removes those of these bitmaps that it has.
+    pub async fn forget(&self, monitor: &Monitor, bitmaps: &[&str]) -> Result<(), MonitorError> {
+        for name in bitmaps {
+            if self.bitmaps.contains_key(*name) {
+                let arguments = json!({ "node": self.name, "name": name });
+                monitor.execute("block-dirty-bitmap-remove", arguments).await?;
+            }
+        }
+        Ok(())
+    }
+}
+
+fn not_open(disk: &str) -> MonitorError {
+    let command = "query-named-block-nodes".to_owned();
+    MonitorError::Refused { command, reason: format!("disk {disk} is not open") }
+}
+
+/// An entry of QEMU's lists of snapshots, as its monitor and `qemu-img info` tell them.
+pub fn snapshot(said: &Value) -> Option<VolumeSnapshot> {
+    let number = |name: &str| said.get(name).and_then(Value::as_u64);
+    let (seconds, rest) = (number("date-sec")?, number("date-nsec")? / 1_000_000);
+    let taken_at = Timestamp(seconds.saturating_mul(1000).saturating_add(rest));
+    Some(VolumeSnapshot { name: text(said, "name")?.to_owned(), taken_at })
+}
+
+fn bitmap(said: &Value) -> Option<(String, bool)> {
+    let is = |name: &str| said.get(name).and_then(Value::as_bool) == Some(true);
+    Some((text(said, "name")?.to_owned(), is("recording") && !is("inconsistent")))
+}
+
+/// What the device of this serial number reads and writes. A filter of QEMU's own may stand between.
+fn under_device<'a>(said: &'a Value, serial: &str) -> Option<&'a str> {
+    let device = format!("/machine/peripheral/{serial}-disk/virtio-backend");
+    let disk = said.as_array()?.iter().find(|disk| text(disk, "qdev") == Some(device.as_str()))?;
+    disk.pointer("/inserted/node-name")?.as_str()
+}
+
+fn second(serial: &str) -> String {
+    format!("{serial}.2")
+}
+
+/// Of all that shows a disk.
+pub fn shown(serial: &str) -> String {
+    format!("{serial}.shown")
+}
+
+/// Serial numbers of disks that are shown.
+pub async fn all_shown(monitor: &Monitor) -> Result<Vec<String>, MonitorError> {
+    let nodes = named_nodes(monitor).await?;
+    let names = list(Some(&nodes)).iter().filter_map(|node| text(node, "node-name"));
+    Ok(names.filter_map(|name| name.strip_suffix(".shown")).map(str::to_owned).collect())
+}
+
+/// Those whose names begin so.
+pub async fn all_named(monitor: &Monitor, start: &str) -> Result<Vec<String>, MonitorError> {
+    let nodes = named_nodes(monitor).await?;
+    let names = list(Some(&nodes)).iter().filter_map(|node| text(node, "node-name"));
+    Ok(names.filter(|name| name.starts_with(start)).map(str::to_owned).collect())
+}
+
+/// Ends the export, the job and the node of this name, each as soon as nothing stands on it any more.
+pub async fn end(monitor: &Monitor, name: &str) -> Result<(), MonitorError> {
+    let mut rounds = 0;
+    loop {
+        let exports = monitor.execute("query-block-exports", Value::Null).await?;
+        let jobs = monitor.execute("query-jobs", Value::Null).await?;
+        let (command, arguments) = if has(&exports, "id", name) {
+            ("block-export-del", json!({ "id": name, "mode": "hard" }))
+        } else if has(&jobs, "id", name) {
+            ("block-job-cancel", json!({ "device": name, "force": true }))
+        } else if has(&named_nodes(monitor).await?, "node-name", name) {
+            ("blockdev-del", json!({ "node-name": name }))
+        } else {
+            return Ok(());
+        };
+        match monitor.execute(command, arguments).await {
+            Ok(_) | Err(MonitorError::Refused { .. }) if rounds < ROUNDS_MAX => {
+                rounds += 1;
+                tokio::time::sleep(PAUSE).await;
+            }
+            Ok(_) => return Err(MonitorError::Silent(PAUSE * ROUNDS_MAX)),
+            Err(error) => return Err(error),
+        }
+    }
+}
+
+/// Closes files that a machine was given for nodes of this disk which are gone. While it is halted, they stay
+/// open until this is said again.
+pub async fn release(monitor: &Monitor, serial: &str) -> Result<(), MonitorError> {
+    let files = monitor.execute("query-fdsets", Value::Null).await?;
+    let nodes = named_nodes(monitor).await?;
+    for set in list(Some(&files)) {
+        let node = set.pointer("/fds/0/opaque").and_then(Value::as_str);
+        if node.is_some_and(|node| node.starts_with(serial) && !has(&nodes, "node-name", node)) {
+            monitor.execute("remove-fd", json!({ "fdset-id": set["fdset-id"] })).await?;
+        }
+    }
+    Ok(())
+}
+
+/// A job that copies a disk.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Mirror {
+    pub state: MirrorState,
+    pub done: Bytes,
+    pub all: Bytes,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum MirrorState {
+    Copying,
+    /// What is written goes to both.
+    InStep,
+    Over {
+        error: Option<String>,
+    },
+}
+
+impl Mirror {
+    /// The one of this name, if there is one.
+    pub async fn find(monitor: &Monitor, name: &str) -> Result<Option<Mirror>, MonitorError> {
+        Ok(Mirror::read(&monitor.execute("query-jobs", Value::Null).await?, name))
+    }
+
+    /// In an answer to `query-jobs`.
+    pub fn read(said: &Value, name: &str) -> Option<Mirror> {
+        let job = said.as_array()?.iter().find(|job| text(job, "id") == Some(name))?;
+        let number = |name: &str| Bytes(job.get(name).and_then(Value::as_u64).unwrap_or_default());
+        let state = match text(job, "status") {
+            Some("ready") => MirrorState::InStep,
+            Some("concluded") => MirrorState::Over { error: text(job, "error").map(str::to_owned) },
+            Some(_) | None => MirrorState::Copying,
+        };
+        Some(Mirror { state, done: number("current-progress"), all: number("total-progress") })
+    }
+
+    /// Waits until it is over; answers what went wrong.
+    pub async fn over(monitor: &Monitor, name: &str) -> Result<Option<String>, MonitorError> {
+        loop {
+            match Mirror::find(monitor, name).await? {
+                None => return Ok(None),
+                Some(Mirror { state: MirrorState::Over { error }, .. }) => return Ok(error),
+                Some(Mirror { state: MirrorState::Copying | MirrorState::InStep, .. }) => {
+                    tokio::time::sleep(PAUSE).await;
+                }
+            }
+        }
+    }
+}
+
+async fn named_nodes(monitor: &Monitor) -> Result<Value, MonitorError> {
+    monitor.execute("query-named-block-nodes", json!({ "flat": true })).await
+}
+
+fn text<'a>(of: &'a Value, name: &str) -> Option<&'a str> {
+    of.get(name)?.as_str()
+}
+
+fn list(said: Option<&Value>) -> &[Value] {
+    said.and_then(Value::as_array).map_or(&[], Vec::as_slice)
+}
+
+fn has(said: &Value, key: &str, name: &str) -> bool {
+    list(Some(said)).iter().any(|entry| text(entry, key) == Some(name))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_disk_is_what_its_monitor_says() {
+        let said = json!([
+            { "node-name": "#block1", "ro": false, "image": { "virtual-size": 1 } },
+            {
+                "node-name": "v1", "ro": true,
+                "image": {
+                    "virtual-size": 2,
+                    "snapshots": [{ "id": "1", "name": "a", "date-sec": 5, "date-nsec": 7_000_000 }],
+                },
+                "dirty-bitmaps": [
+                    { "name": "vault/a", "recording": true },
+                    { "name": "vault/b", "recording": true, "inconsistent": true },
+                    { "name": SINCE, "recording": false },
+                    { "recording": false, "busy": false },
+                ],
+            },
+        ]);
+        let node = Node::read(&said, "v1").unwrap().unwrap();
+        let taken = VolumeSnapshot { name: "a".to_owned(), taken_at: Timestamp(5007) };
+        assert_eq!(
+            (node.size, node.read_only, node.snapshots.as_slice()),
+            (Bytes(2), true, &[taken][..])
+        );
+        let good = node.bitmaps.iter().filter(|(_, good)| **good).map(|(name, _)| name.as_str());
+        assert_eq!(good.collect::<Vec<_>>(), ["vault/a"]);
+        assert_eq!((node.copy("v1"), node.copy("v0")), ("v1.2".to_owned(), "v0".to_owned()));
+        assert_eq!(Node::read(&said, "v1.2").unwrap(), None);
+        assert!(Node::read(&json!([{ "node-name": "v1" }]), "v1").is_err());
+    }
+
+    #[test]
+    fn the_device_says_which_of_two_disks_is_the_volume() {
+        let said = json!([
+            { "device": "", "qdev": "/machine/peripheral/v2-disk/virtio-backend", "inserted": { "node-name": "v2" } },
+            { "device": "", "qdev": "/machine/peripheral/v1-disk/virtio-backend", "inserted": { "node-name": "v1.2" } },
+        ]);
+        assert_eq!(under_device(&said, "v1"), Some("v1.2"));
+        assert_eq!(under_device(&said, "v3"), None);
+    }
+
+    #[test]
+    fn a_mirror_that_failed_says_why() {
+        let said =
+            json!([{ "id": "v1", "status": "concluded", "error": "No space left on device" }]);
+        let error = Some("No space left on device".to_owned());
+        assert_eq!(Mirror::read(&said, "v1").unwrap().state, MirrorState::Over { error });
+        assert_eq!(Mirror::read(&said, "v2"), None);
+    }
+}

@@ -1,0 +1,183 @@
+//! The cable of a machine to its host's switch: two datagram sockets, of which QEMU binds one and the switch the
+//! other; or a tap, whose other end is a port of the host's kernel.
+//!
+//! ```text
+//! <run>/jail/nics/<word>.vm, <word>.switch      or the tap b0<word>, for as long as QEMU has it open
+//! <where the machine is started>/cable        the word; it goes with the machine
+//!                               /nics         leads there: what QEMU binds has a short name under any path
+//! ```
+//! Promises: a hypervisor in a jail gets no open directory, for over its parents it would find the way out. Does
+//! not: ask whether there is a switch; what nobody takes is lost, as on any wire.
+
+use super::command_line::{Uplink, Wire};
+use super::process::out_of_the_way;
+use crate::LaunchError;
+use berth_node_base::nic::tap_name;
+use berth_node_base::tap;
+use rustix::fs::{Mode, OFlags};
+use std::collections::BTreeSet;
+use std::fs;
+use std::io;
+use std::os::fd::{AsRawFd as _, OwnedFd};
+use std::path::{Path, PathBuf};
+
+/// Holds the word, where the machine has its other files.
+pub const FILE: &str = "cable";
+const NICS: &str = "nics";
+
+/// Where the sockets of a host lie.
+#[derive(Clone, Debug, Default)]
+pub struct Cables {
+    pub directory: PathBuf,
+    /// Machines see them below their own root directory.
+    pub jailed: bool,
+    /// Machines get taps instead.
+    pub taps: bool,
+}
+
+impl Cables {
+    /// What a machine's network device is connected to, if it is started in `run_directory` and inherits these
+    /// files.
+    pub fn wire(
+        &self,
+        uplink: Uplink,
+        run_directory: &Path,
+    ) -> Result<(Wire, Vec<OwnedFd>), LaunchError> {
+        match uplink {
+            Uplink::None => Ok((Wire::None, Vec::new())),
+            Uplink::User => Ok((Wire::User, Vec::new())),
+            Uplink::Switch => {
+                self.lay(run_directory).map_err(LaunchError::io("lay a cable in", run_directory))
+            }
+        }
+    }
+
+    fn lay(&self, run_directory: &Path) -> io::Result<(Wire, Vec<OwnedFd>)> {
+        // An attempt to start it may have been made before.
+        let word = word_in(run_directory).unwrap_or_else(berth_node_base::randomness::word);
+        discard(&self.directory, &word);
+        if self.taps {
+            let file = out_of_the_way(make_tap(&word)?)?;
+            fs::write(run_directory.join(FILE), &word)?;
+            return Ok((Wire::Tap { file: file.as_raw_fd() }, vec![file]));
+        }
+        match std::os::unix::fs::symlink(&self.directory, run_directory.join(NICS)) {
+            Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
+            Ok(()) | Err(_) => {}
+        }
+        fs::write(run_directory.join(FILE), &word)?;
+        let machine = format!("{NICS}/{word}.vm");
+        if self.jailed {
+            let switch = format!("/{NICS}/{word}.switch");
+            return Ok((Wire::Switch { machine, switch }, Vec::new()));
+        }
+        // It looks there at each frame, and the directory that it was started in may be gone by then.
+        let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
+        let open = out_of_the_way(rustix::fs::open(&self.directory, flags, Mode::empty())?)?;
+        let switch = format!("/proc/self/fd/{}/{word}.switch", open.as_raw_fd());
+        Ok((Wire::Switch { machine, switch }, vec![open]))
+    }
+}
+
+/// Whether this process may make taps: else the first machine that needs one would find it out.
+pub fn try_tap() -> Result<(), LaunchError> {
+    let made = make_tap(&berth_node_base::randomness::word());
+    made.map(drop).map_err(LaunchError::io("use", Path::new("/dev/net/tun")))
+}
+
+fn make_tap(word: &str) -> io::Result<OwnedFd> {
+    let name = tap_name(word);
+    tap::open(&name, true).map_err(|error| {
+        let advice = "run the node as root, or set `network_driver` to `switch`";
+        io::Error::new(error.kind(), format!("tap {name}: {error}; {advice}"))
+    })
+}
+
+/// Of the machine that has its files in this directory, if it has a cable.
+pub fn word_in(run_directory: &Path) -> Option<String> {
+    let word = fs::read_to_string(run_directory.join(FILE)).ok()?;
+    let is_word = word.len() == 16 && word.bytes().all(|byte| byte.is_ascii_hexdigit());
+    is_word.then_some(word)
+}
+
+/// Removes the sockets of a machine that is gone.
+pub fn discard(cables: &Path, word: &str) {
+    for end in ["vm", "switch"] {
+        remove(&cables.join(format!("{word}.{end}")));
+    }
+}
+
+/// The same for a machine that never was anybody's.
+pub fn discard_of(bench: &Path) {
+    if let Some(word) = word_in(bench) {
+        discard(&bench.join(NICS), &word);
+    }
+}
+
+/// Removes all but those with these words.
+pub fn sweep(cables: &Path, left: &BTreeSet<String>) {
+    for entry in fs::read_dir(cables).into_iter().flatten().flatten() {
+        let path = entry.path();
+        let word = path.file_stem().and_then(|word| word.to_str());
+        if !word.is_some_and(|word| left.contains(word)) {
+            remove(&path);
+        }
+    }
+}
+
+fn remove(socket: &Path) {
+    match fs::remove_file(socket) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => {
+            tracing::warn!(socket = %socket.display(), %error, "cannot remove the end of a cable");
+        }
+        Ok(()) | Err(_) => {}
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use berth_node_base::testing::is_alone;
+
+    #[test]
+    fn a_tap_lives_as_long_as_somebody_has_it_open() {
+        if !is_alone(module_path!(), "a_tap_lives_as_long_as_somebody_has_it_open") {
+            return;
+        }
+        let run = tempfile::tempdir().unwrap();
+        let cables = Cables { directory: run.path().join("nics"), jailed: true, taps: true };
+        let (wire, files) = cables.wire(Uplink::Switch, run.path()).unwrap();
+        assert_eq!(wire, Wire::Tap { file: files[0].as_raw_fd() });
+        let name = tap_name(&word_in(run.path()).unwrap());
+        let is_there = || tap::is_any_there([name.clone()]);
+        assert!(is_there());
+        drop(files);
+        assert!(!is_there());
+    }
+
+    #[test]
+    fn a_jailed_machine_inherits_no_directory_and_keeps_its_word() {
+        let root = tempfile::tempdir().unwrap();
+        let (directory, run) = (root.path().join("jail/nics"), root.path().join("x".repeat(150)));
+        fs::create_dir_all(&directory).unwrap();
+        fs::create_dir(&run).unwrap();
+        for jailed in [true, false] {
+            let cables = Cables { directory: directory.clone(), jailed, taps: false };
+            let (wire, files) = cables.wire(Uplink::Switch, &run).unwrap();
+            let word = word_in(&run).unwrap();
+            let place = match files.first() {
+                Some(open) => format!("/proc/self/fd/{}", open.as_raw_fd()),
+                None => "/nics".to_owned(),
+            };
+            assert_eq!(files.is_empty(), jailed);
+            let (machine, switch) = (format!("nics/{word}.vm"), format!("{place}/{word}.switch"));
+            assert_eq!(wire, Wire::Switch { machine: machine.clone(), switch });
+            fs::write(run.join(machine), "").unwrap();
+            assert!(directory.join(format!("{word}.vm")).exists());
+        }
+        sweep(&directory, &word_in(&run).into_iter().collect());
+        assert_eq!(fs::read_dir(&directory).unwrap().count(), 1);
+        discard_of(&run);
+        assert_eq!(fs::read_dir(&directory).unwrap().count(), 0);
+    }
+}

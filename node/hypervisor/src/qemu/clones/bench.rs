@@ -1,0 +1,63 @@
+//! Where a machine is made that is nobody's yet.
+
+use super::super::{cable, process};
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+
+/// A directory of `spares`, with the name of the machine in it.
+///
+/// Promises: when this is dropped, for whatever reason, the machine ends and the directory is gone, unless the
+/// machine was given to a run together with its pid file.
+#[derive(Debug)]
+pub struct Bench {
+    pub path: PathBuf,
+    pub name: String,
+}
+
+impl Bench {
+    pub fn make(spares: &Path) -> io::Result<Bench> {
+        let name = format!("berth-spare-{}", berth_node_base::randomness::word());
+        let path = spares.join(&name);
+        fs::create_dir_all(&path)?;
+        Ok(Bench { path, name })
+    }
+}
+
+impl Drop for Bench {
+    fn drop(&mut self) {
+        if let Err(error) = process::end_found(&self.path, &self.name) {
+            let directory = self.path.display();
+            tracing::error!(%directory, %error, "cannot end a spare hypervisor");
+        }
+        remove(&self.path);
+    }
+}
+
+/// Ends what an earlier node left; answers how many there were.
+pub fn sweep(spares: &Path) -> usize {
+    let mut ended = 0;
+    for entry in fs::read_dir(spares).into_iter().flatten().flatten() {
+        let directory = entry.path();
+        match process::end_found(&directory, &entry.file_name().to_string_lossy()) {
+            Ok(found) => ended += usize::from(found),
+            Err(error) => {
+                let directory = directory.display();
+                tracing::warn!(%directory, %error, "cannot end a spare hypervisor that was left");
+            }
+        }
+        remove(&directory);
+    }
+    ended
+}
+
+fn remove(directory: &Path) {
+    cable::discard_of(directory);
+    match fs::remove_dir_all(directory) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => {
+            let directory = directory.display();
+            tracing::warn!(%directory, %error, "cannot remove what a spare hypervisor left");
+        }
+        Ok(()) | Err(_) => {}
+    }
+}

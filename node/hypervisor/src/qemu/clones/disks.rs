@@ -1,0 +1,99 @@
+//! Gives a machine that is there already what is in its disks, as open files: it may have no way to them.
+//! Volumes are disks that it did not have until then.
+
+use super::super::command_line::{self, Disk};
+use super::super::qmp::{Command, Monitor};
+use super::super::{direct, in_use, volumes};
+use crate::{LaunchError, VolumeDisk};
+use serde_json::json;
+use std::fs::File;
+use std::path::Path;
+
+/// Numbers of volumes' open files in the machine.
+const VOLUMES: u32 = 20;
+
+/// What two disks are to hold.
+#[derive(Clone, Copy, Debug)]
+pub struct Contents<'a> {
+    pub base: &'a Path,
+    pub delta: &'a Path,
+    /// What the delta stands on.
+    pub blank: &'a Path,
+    /// Unless all of the delta may be lost with the host's power.
+    pub kept: bool,
+    /// Names for the monitor, of base and delta.
+    pub nodes: [&'static str; 2],
+    /// Numbers of open files from here on are free in the machine.
+    pub first: u32,
+}
+
+impl Contents<'_> {
+    /// What the monitor is told to plug them.
+    pub fn plug(&self) -> Result<Vec<Command>, LaunchError> {
+        let [base, delta] = self.nodes;
+        let open = |path: &Path, write| {
+            let file = File::options().read(true).write(write).open(path);
+            file.map_err(LaunchError::io("open", path))
+        };
+        let number = |offset: u32| self.first + offset;
+        let mut commands = vec![
+            Command::give(number(0), open(self.base, false)?),
+            Command::give(number(1), open(self.delta, true)?),
+            Command::give(number(2), open(self.blank, false)?),
+        ];
+        let mut content = Disk::Delta.content(delta, path(number(1)).as_ref(), self.kept);
+        content["backing"] = command_line::blank(path(number(2)).as_ref());
+        let contents = [
+            (Disk::Base, base, Disk::Base.content(base, path(number(0)).as_ref(), true)),
+            (Disk::Delta, delta, content),
+        ];
+        for (disk, node, content) in contents {
+            commands.push(Command::new("blockdev-add", content));
+            commands.push(exchange(disk, node));
+        }
+        Ok(commands)
+    }
+
+    /// What it is told to take them away again.
+    pub fn unplug(&self) -> Vec<Command> {
+        let [base, delta] = self.nodes;
+        let mut commands = Vec::new();
+        for (disk, node) in [(Disk::Base, base), (Disk::Delta, delta)] {
+            commands.push(exchange(disk, disk.empty_node()));
+            commands.push(Command::new("blockdev-del", json!({ "node-name": node })));
+        }
+        for number in self.first..self.first + 3 {
+            commands.push(Command::new("remove-fd", json!({ "fdset-id": number })));
+        }
+        commands
+    }
+}
+
+/// Plugs disks that a template has no devices for.
+pub async fn plug(monitor: &Monitor, disks: &[VolumeDisk]) -> Result<(), LaunchError> {
+    // One after the other: QEMU does not say which disk it is that another process holds.
+    for (disk, number) in disks.iter().zip(VOLUMES..) {
+        let file_path = disk.path();
+        let (file, direct) = direct::open(&file_path, disk.writes).await?;
+        let content = command_line::volumes::content(disk, path(number).as_ref(), direct);
+        let file = Command::give(number, file).meant_for(&disk.volume.id.serial());
+        let commands = vec![file, Command::new("blockdev-add", content)];
+        let opened = monitor.execute_all(commands).await;
+        opened.map_err(|error| in_use(LaunchError::Monitor(error), &file_path))?;
+        volumes::grow(monitor, disk).await.map_err(LaunchError::Monitor)?;
+    }
+    let devices = command_line::volumes::devices(disks);
+    let commands = devices.map(|device| Command::new("device_add", device)).collect();
+    monitor.execute_all(commands).await.map_err(LaunchError::Monitor)
+}
+
+/// How QEMU finds a file that it was given open.
+pub fn path(number: u32) -> String {
+    format!("/dev/fdset/{number}")
+}
+
+/// Puts other content behind a disk, whose device stays.
+fn exchange(disk: Disk, node: &str) -> Command {
+    let path = format!("/machine/peripheral/{}", disk.device_id());
+    Command::new("qom-set", json!({ "path": path, "property": "drive", "value": node }))
+}

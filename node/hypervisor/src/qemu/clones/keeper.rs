@@ -1,0 +1,180 @@
+//! Makes templates and spares in the background, one at a time, and ends those that are not worth their
+//! memory any more.
+
+use super::kind::Kind;
+use super::spare::{Purpose, Spare};
+use super::stock::{self, Step, Use};
+use super::template::Template;
+use super::{Clones, Limits};
+use berth_model::Bytes;
+use std::collections::VecDeque;
+use std::sync::Weak;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// Between looks where nothing happens.
+const BEAT: Duration = Duration::from_secs(5);
+/// What failed is tried again after this.
+const RETRY: Duration = Duration::from_secs(30);
+/// Kinds of which templates are kept in memory, each some 80 MiB: the one that nobody used for longest makes way.
+pub const KINDS_MAX: usize = 8;
+
+/// All there is of one kind.
+#[derive(Debug)]
+pub struct Shelf {
+    template: Option<Template>,
+    /// A machine of it rehearsed, the last time that one was tried.
+    proven: bool,
+    pub spares: Vec<Spare>,
+    /// When machines of the kind were started, the last [`stock::WINDOW`] of them.
+    taken: VecDeque<Instant>,
+    used: Instant,
+    failed: Option<Instant>,
+}
+
+impl Shelf {
+    /// Of a kind that is asked for, or surely will be.
+    pub fn new() -> Shelf {
+        let (taken, used) = (VecDeque::new(), Instant::now());
+        Shelf { template: None, proven: false, spares: Vec::new(), taken, used, failed: None }
+    }
+
+    /// A template only if it has shown that it is of use: nobody is to wait for a machine that never speaks.
+    pub fn take(&mut self, spare: bool) -> (Option<Template>, Option<Spare>) {
+        self.used = Instant::now();
+        self.taken.push_back(self.used);
+        // The one that was made last: what it touched is still in the processor's caches.
+        let last = if spare { self.spares.iter().rposition(Spare::lives) } else { None };
+        let spare = last.map(|at| self.spares.remove(at));
+        (self.template.clone().filter(|_| self.proven), spare)
+    }
+
+    fn usage(&mut self) -> Use {
+        while self.taken.front().is_some_and(|taken| taken.elapsed() >= stock::WINDOW) {
+            self.taken.pop_front();
+        }
+        let (ready, recent) = (self.spares.len(), self.taken.len());
+        Use { ready, recent, since: Some(self.used.elapsed()) }
+    }
+
+    /// Takes out those that ended by themselves.
+    fn dead(&mut self) -> Vec<Spare> {
+        self.spares.extract_if(.., |spare| !spare.lives()).collect()
+    }
+
+    fn rests(&self) -> bool {
+        self.failed.is_some_and(|failed| failed.elapsed() < RETRY)
+    }
+}
+
+/// What is done next.
+enum Chore {
+    Template(Kind),
+    Spare(Kind, Template, Purpose),
+    End(Vec<Spare>),
+    Wait,
+}
+
+/// Goes on for as long as the node has its clones.
+pub async fn keep(clones: Weak<Clones>) {
+    loop {
+        let Some(held) = clones.upgrade() else { return };
+        let Some(limits) = held.limits else { return };
+        match held.next_chore(limits) {
+            Some(chore) => held.carry_out(chore).await,
+            None => {
+                held.settled.send_replace(true);
+                // Whoever lets go of the clones is noticed at the next beat.
+                let _ = tokio::time::timeout(BEAT, held.changed.notified()).await;
+            }
+        }
+    }
+}
+
+impl Clones {
+    fn next_chore(&self, limits: Limits) -> Option<Chore> {
+        let mut shelves = self.shelves();
+        let dead: Vec<Spare> = shelves.values_mut().flat_map(Shelf::dead).collect();
+        if !dead.is_empty() {
+            return Some(Chore::End(dead));
+        }
+        if shelves.len() > KINDS_MAX
+            && let Some((kind, _)) = shelves.iter().min_by_key(|(_, shelf)| shelf.used)
+        {
+            let kind = kind.clone();
+            return shelves.remove(&kind).map(|shelf| Chore::End(shelf.spares));
+        }
+        let without = shelves.iter().find(|(_, shelf)| shelf.template.is_none() && !shelf.rests());
+        if let Some((kind, _)) = without {
+            return Some(Chore::Template(kind.clone()));
+        }
+        // Also where the spares of other kinds take all places: else its machines would boot for good.
+        for (kind, shelf) in shelves.iter().filter(|(_, shelf)| !shelf.proven && !shelf.rests()) {
+            if let Some(template) = &shelf.template {
+                return Some(Chore::Spare(kind.clone(), template.clone(), Purpose::Proof));
+            }
+        }
+        let mut known: Vec<(&Kind, &mut Shelf)> =
+            shelves.iter_mut().filter(|(_, shelf)| !shelf.rests()).collect();
+        let uses: Vec<Use> = known.iter_mut().map(|(_, shelf)| shelf.usage()).collect();
+        self.metrics.ready(uses.iter().map(|one| one.ready).sum());
+        match stock::step(&uses, limits, free_memory()) {
+            Step::Make(at) => {
+                let (kind, shelf) = known.get(at)?;
+                Some(Chore::Spare((*kind).clone(), shelf.template.clone()?, Purpose::Stock))
+            }
+            Step::End(at) => known.get_mut(at)?.1.spares.pop().map(|spare| Chore::End(vec![spare])),
+            Step::Wait => Some(Chore::Wait),
+            Step::Nothing => None,
+        }
+    }
+
+    async fn carry_out(&self, chore: Chore) {
+        let begun = Instant::now();
+        let (kind, made) = match chore {
+            Chore::End(spares) => {
+                for spare in spares {
+                    spare.end().await;
+                }
+                return;
+            }
+            Chore::Wait => return tokio::time::sleep(stock::CALM / 4).await,
+            Chore::Template(kind) => {
+                let made = self.workshop.template(&kind).await;
+                (kind, made.map(|template| ("template", Some(template), None)))
+            }
+            Chore::Spare(kind, template, purpose) => {
+                let made = self.workshop.spare(&kind, &template, None, purpose).await;
+                (kind, made.map(|spare| ("spare", None, Some(spare))))
+            }
+        };
+        let took = begun.elapsed();
+        let mut shelves = self.shelves();
+        // The node ends, or others were used since: what was made is dropped, and ends with it.
+        let Some(shelf) = shelves.get_mut(&kind) else { return };
+        match made {
+            Ok((what, template, spare)) => {
+                tracing::info!(what, ?kind, ?took, "made ahead");
+                self.metrics.made(what, took.as_secs_f64());
+                shelf.failed = None;
+                shelf.proven |= spare.is_some();
+                shelf.template = template.or(shelf.template.take());
+                shelf.spares.extend(spare);
+            }
+            Err(error) => {
+                let error = berth_node_base::causes::with_causes(&error);
+                tracing::warn!(error, ?kind, "cannot make machines ahead; they boot by themselves");
+                shelf.failed = Some(Instant::now());
+                shelf.proven = false;
+            }
+        }
+    }
+}
+
+/// Of the host, without what it could only get by taking it from others.
+fn free_memory() -> Bytes {
+    let text = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
+    let line = text.lines().find_map(|line| line.strip_prefix("MemAvailable:"));
+    let kib = line.and_then(|line| line.split_whitespace().next()?.parse::<u64>().ok());
+    Bytes(kib.unwrap_or(0) << 10)
+}

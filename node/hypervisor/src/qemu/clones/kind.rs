@@ -1,0 +1,124 @@
+//! What machines must have in common to start from one template, and what has to boot by itself. Pure.
+
+use super::super::command_line::Uplink;
+use crate::LaunchPlan;
+use berth_model::Bytes;
+use berth_model::availability::witness::MachineKind;
+use berth_model::container::{BOOT_LABEL, COLD_BOOT};
+use serde::{Deserialize, Serialize};
+
+/// Machines of one kind differ in nothing that their guests see while they boot.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Kind {
+    pub vcpus: u64,
+    pub memory: Bytes,
+    /// As QEMU names it.
+    pub cpu_model: String,
+    pub network: Uplink,
+}
+
+/// A page that any clone touches is given to its template first, which keeps it: in the end a template takes as
+/// much of its host as one of its machines has. Larger machines boot.
+const MEMORY_MAX: Bytes = Bytes::gib(1);
+
+/// Why a machine boots by itself.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Cold {
+    /// Its container asks for it.
+    Asked,
+    /// It is bound to several NUMA nodes, which a guest learns of while it boots.
+    Numa,
+    /// It has more memory than may be held for nothing.
+    Large,
+    /// This node makes no clones.
+    Off,
+    /// The template of its kind is not there yet, or has not shown that it is of use.
+    NoTemplate,
+    /// A clone was tried and came to nothing.
+    Failed,
+}
+
+impl Cold {
+    /// As metrics and logs name it.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Cold::Asked => "asked",
+            Cold::Numa => "numa",
+            Cold::Large => "large",
+            Cold::Off => "off",
+            Cold::NoTemplate => "no-template",
+            Cold::Failed => "failed",
+        }
+    }
+}
+
+impl Kind {
+    /// `None` if such machines boot.
+    pub fn expected(kind: &MachineKind) -> Option<Kind> {
+        (kind.memory <= MEMORY_MAX).then(|| Kind {
+            vcpus: kind.vcpus,
+            memory: kind.memory,
+            cpu_model: kind.cpu_model.clone(),
+            network: Uplink::of(&kind.network),
+        })
+    }
+
+    /// Of the machine of a plan, or why it is of none.
+    pub fn of(plan: &LaunchPlan) -> Result<Kind, Cold> {
+        if plan.spec.labels.get(BOOT_LABEL).is_some_and(|value| value == COLD_BOOT) {
+            return Err(Cold::Asked);
+        }
+        if plan.numa.len() > 1 {
+            return Err(Cold::Numa);
+        }
+        if plan.memory > MEMORY_MAX {
+            return Err(Cold::Large);
+        }
+        Ok(Kind {
+            vcpus: plan.vcpus,
+            memory: plan.memory,
+            cpu_model: plan.cpu_model.clone(),
+            network: Uplink::of(&plan.network),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use berth_model::{ContainerId, ContainerSpec, Epoch};
+
+    fn check(spec: ContainerSpec, numa: &[u16]) -> Result<Kind, Cold> {
+        Kind::of(&LaunchPlan {
+            container: ContainerId::from_bytes([1; 32]),
+            epoch: Epoch(1),
+            vcpus: 1,
+            memory: spec.demand.memory_class(),
+            cpu_model: "Nehalem".to_owned(),
+            datastore: "/d".into(),
+            base: "/d/base".into(),
+            delta: "/d/delta".into(),
+            delta_size: Bytes::gib(1),
+            log: "/d/log".into(),
+            run_directory: "/r".into(),
+            network: spec.network.kind(),
+            numa: numa.to_vec(),
+            spec: spec.into(),
+            volumes: vec![],
+        })
+    }
+
+    #[test]
+    fn what_a_clone_cannot_give_boots_by_itself() {
+        let plain = crate::testing::scripted("true");
+        let mut large = plain.clone();
+        large.demand.memory = Bytes::gib(1);
+        assert_eq!(check(large, &[]), Err(Cold::Large));
+        let kind = check(plain.clone(), &[3]).unwrap();
+        assert_eq!((kind.vcpus, kind.memory), (1, Bytes::mib(128)));
+        assert_eq!(check(plain.clone(), &[0, 1]), Err(Cold::Numa));
+        let mut strict = plain;
+        strict.labels.insert(BOOT_LABEL.to_owned(), COLD_BOOT.to_owned());
+        assert_eq!(check(strict, &[]), Err(Cold::Asked));
+    }
+}

@@ -1,0 +1,293 @@
+//! Machines that start from a template instead of booting.
+//!
+//! ```text
+//!  first start of a kind ──► boots by itself; meanwhile its template is made
+//!                                │ boot, rehearse, halt, save
+//!                                ▼
+//!                            template ──restore, rehearse, halt──► spares ──disks, log, go──► container VM
+//! ```
+//!
+//! A kind that a silent host ran is made ready before its first start here.
+//!
+//! | file | holds |
+//! |---|---|
+//! | `bench` | where machines are made, which end with it |
+//! | `kind` | which machines can share a template; pure |
+//! | `template` | templates as files |
+//! | `spare` | one machine that waits, and how it becomes somebody's |
+//! | `disks` | puts something behind disks that are there already |
+//! | `rehearsal` | what it does before it waits |
+//! | `giving_back` | how memory that its guest frees returns to the host |
+//! | `stock` | how many are worth their memory; pure |
+//! | `keeper` | makes and ends them in the background |
+//!
+//! Promises: a clone has nothing of another's: its memory is its own once written, its random numbers are
+//! seeded by its node before its container runs. A machine that cannot be a clone boots, and the reason is
+//! counted. Nothing is left running that is neither a run's nor in `<run>/spares`.
+//! Does not: give a guest a kernel layout of its own; a container that wants one asks for it
+//! ([`berth_model::container::BOOT_LABEL`]).
+
+mod bench;
+mod disks;
+pub(super) mod giving_back;
+mod keeper;
+mod kind;
+mod rehearsal;
+mod spare;
+mod stock;
+mod template;
+
+pub use super::command_line::Uplink;
+pub use kind::{Cold, Kind};
+pub use stock::Limits;
+
+use super::command_line::{Listeners, Machine};
+use super::confinement::{Binding, Entrance};
+use super::jail::Jail;
+use super::process::Process;
+use super::qmp::Monitor;
+use super::{QemuOptions, running};
+use crate::{LaunchError, LaunchPlan};
+use bench::Bench;
+use berth_metrics::clones::CloneMetrics;
+use berth_model::availability::witness::MachineKind;
+use keeper::Shelf;
+use rehearsal::Stage;
+use serde_json::json;
+use spare::{Purpose, Spare};
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::fs;
+use std::os::fd::OwnedFd;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use template::Template;
+use tokio::sync::{Notify, watch};
+
+/// What a node is told about its clones.
+#[derive(Clone, Debug)]
+pub struct ClonesOptions {
+    /// Where templates are kept; several nodes of one machine may share it.
+    pub templates: PathBuf,
+    /// On the file system of the run directories.
+    pub spares: PathBuf,
+    /// `None`: every machine boots by itself.
+    pub limits: Option<Limits>,
+    /// A kind that is made ready before anybody asks. The CPU model `auto` stands for that of the last
+    /// launch, or else the host's level.
+    pub usual: Option<Kind>,
+    pub metrics: CloneMetrics,
+}
+
+/// Clones of one node.
+#[derive(Debug)]
+pub struct Clones {
+    workshop: Workshop,
+    limits: Option<Limits>,
+    metrics: CloneMetrics,
+    shelves: Mutex<BTreeMap<Kind, Shelf>>,
+    /// Something about the shelves changed.
+    changed: Notify,
+    /// Nothing is to be made.
+    settled: watch::Sender<bool>,
+    keeper: Mutex<Option<tokio::task::JoinHandle<()>>>,
+}
+
+/// What machines are made with.
+#[derive(Debug)]
+struct Workshop {
+    program: PathBuf,
+    monitor_timeout: std::time::Duration,
+    machine: Machine,
+    surroundings: String,
+    templates: PathBuf,
+    spares: PathBuf,
+    stage: Stage,
+    jail: Jail,
+}
+
+impl Clones {
+    /// Ends what an earlier node left, and begins to make what is usual here.
+    pub async fn open(
+        qemu: &QemuOptions,
+        machine: Machine,
+        version: &str,
+        jail: Jail,
+        options: ClonesOptions,
+    ) -> Result<Arc<Clones>, LaunchError> {
+        let ClonesOptions { templates, spares, limits, usual, metrics } = options;
+        let stage_directory = templates.join("stage");
+        for path in [&stage_directory, &spares] {
+            fs::create_dir_all(path).map_err(LaunchError::io("make", path))?;
+        }
+        let ended = bench::sweep(&spares);
+        if ended > 0 {
+            tracing::info!(ended, "spare machines of an earlier node were ended");
+        }
+        let surroundings = template::surroundings(&machine, version, jail.cables.taps);
+        let mut kinds = template::survey(&templates, &surroundings);
+        kinds.extend(usual);
+        let timeout = rehearsal::TIMEOUT.max(qemu.deadlines.boot * 2);
+        let stage = Stage { directory: stage_directory, makers: qemu.makers(), timeout };
+        let (program, monitor_timeout) = (qemu.program.clone(), qemu.monitor_timeout());
+        let workshop = Workshop {
+            program,
+            monitor_timeout,
+            machine,
+            surroundings,
+            templates,
+            spares,
+            stage,
+            jail,
+        };
+        let shelves = kinds.into_iter().map(|kind| (kind, Shelf::new())).collect();
+        let shelves = Mutex::new(shelves);
+        let (changed, settled) = (Notify::new(), watch::Sender::new(limits.is_none()));
+        let clones = Arc::new(Clones {
+            workshop,
+            limits,
+            metrics,
+            shelves,
+            changed,
+            settled,
+            keeper: Mutex::default(),
+        });
+        if limits.is_some() {
+            let keeper = tokio::spawn(keeper::keep(Arc::downgrade(&clones)));
+            *clones.keeper.lock().unwrap_or_else(PoisonError::into_inner) = Some(keeper);
+        }
+        Ok(clones)
+    }
+
+    /// A machine for a plan that has begun to run, or why it has to boot. An error says that booting would
+    /// not help.
+    pub async fn start(
+        &self,
+        plan: &LaunchPlan,
+        binding: Option<&Binding>,
+        entrance: &Entrance,
+    ) -> Result<Result<(Process, Monitor), Cold>, LaunchError> {
+        let cloned = match self.spare_for(plan, binding).await {
+            Ok((spare, how)) => match spare.become_machine(plan, entrance).await {
+                Ok(machine) => Ok((machine, how)),
+                Err(error @ LaunchError::DiskInUse(_)) => return Err(error),
+                Err(error) => Err(self.failed(plan, &error)),
+            },
+            Err(cold) => Err(cold),
+        };
+        let (container, epoch) = (plan.container, plan.epoch);
+        Ok(match cloned {
+            Ok((machine, how)) => {
+                tracing::info!(%container, %epoch, boot = how, "machine is a clone");
+                self.metrics.began(how);
+                Ok(machine)
+            }
+            Err(cold) => {
+                tracing::info!(%container, %epoch, boot = "cold", reason = cold.name(), "machine boots");
+                self.metrics.began_cold(cold.name());
+                Err(cold)
+            }
+        })
+    }
+
+    /// Makes the template and spares of a kind, unless that would take the place of one that is in use.
+    pub fn expect_kind(&self, kind: &MachineKind) {
+        let Some(kind) = Kind::expected(kind).filter(|_| self.limits.is_some()) else { return };
+        let mut shelves = self.shelves();
+        if !shelves.contains_key(&kind) && shelves.len() < keeper::KINDS_MAX {
+            tracing::info!(?kind, "machines of a silent host are expected");
+            shelves.insert(kind, Shelf::new());
+            drop(shelves);
+            self.settled.send_replace(false);
+            self.changed.notify_one();
+        }
+    }
+
+    /// Waits until nothing more is to be made ahead.
+    pub async fn stocked(&self) {
+        // Its sender is held here.
+        let _ = self.settled.subscribe().wait_for(|settled| *settled).await;
+    }
+
+    /// Ends all spares; none is made any more.
+    pub async fn close(&self) {
+        let keeper = self.keeper.lock().unwrap_or_else(PoisonError::into_inner).take();
+        if let Some(keeper) = keeper {
+            // What it was making ends with it.
+            keeper.abort();
+            let _ = keeper.await;
+        }
+        let shelves = std::mem::take(&mut *self.shelves());
+        for spare in shelves.into_values().flat_map(|shelf| shelf.spares) {
+            spare.end().await;
+        }
+    }
+
+    async fn spare_for(
+        &self,
+        plan: &LaunchPlan,
+        binding: Option<&Binding>,
+    ) -> Result<(Spare, &'static str), Cold> {
+        let kind = Kind::of(plan)?;
+        if self.limits.is_none() {
+            return Err(Cold::Off);
+        }
+        let (template, spare) = self.take(&kind, binding.is_none());
+        if let Some(spare) = spare {
+            return Ok((spare, "spare"));
+        }
+        let template = template.ok_or(Cold::NoTemplate)?;
+        match self.workshop.spare(&kind, &template, binding, Purpose::Start).await {
+            Ok(spare) => Ok((spare, "restored")),
+            Err(error) => Err(self.failed(plan, &error)),
+        }
+    }
+
+    /// Takes note of the demand; a bound machine has to be made where it is to run.
+    fn take(&self, kind: &Kind, spare: bool) -> (Option<Template>, Option<Spare>) {
+        let mut shelves = self.shelves();
+        let shelf = shelves.entry(kind.clone()).or_insert_with(Shelf::new);
+        let taken = shelf.take(spare);
+        drop(shelves);
+        self.settled.send_replace(false);
+        self.changed.notify_one();
+        taken
+    }
+
+    fn failed(&self, plan: &LaunchPlan, error: &LaunchError) -> Cold {
+        let (container, epoch) = (plan.container, plan.epoch);
+        tracing::warn!(%container, %epoch, %error, "a clone came to nothing, so the machine boots");
+        Cold::Failed
+    }
+
+    fn shelves(&self) -> MutexGuard<'_, BTreeMap<Kind, Shelf>> {
+        self.shelves.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Workshop {
+    fn bench(&self) -> Result<Bench, LaunchError> {
+        Bench::make(&self.spares).map_err(LaunchError::io("make a machine in", &self.spares))
+    }
+
+    /// Starts a hypervisor on a bench, with `files` open.
+    async fn spawn(
+        &self,
+        bench: &Path,
+        entrance: Entrance,
+        files: Vec<OwnedFd>,
+        words: impl FnOnce(Listeners) -> Vec<OsString>,
+    ) -> Result<(Process, Monitor), LaunchError> {
+        super::start(&self.program, bench, self.monitor_timeout, entrance, files, words).await
+    }
+
+    fn died(&self, bench: &Path) -> LaunchError {
+        LaunchError::NotStarted { last_words: running::last_words(bench) }
+    }
+}
+
+/// Memory is not part of a machine's state, and events tell when that has moved.
+fn capabilities() -> serde_json::Value {
+    let on = |name: &str| json!({ "capability": name, "state": true });
+    json!({ "capabilities": [on("x-ignore-shared"), on("events")] })
+}

@@ -1,0 +1,266 @@
+//! A machine that was restored from its template and waits, halted, for somebody to need it.
+//!
+//! ```text
+//!  <run>/spares/<name>/          sockets, pid file, console         it is nobody's
+//!        │ given its disks and its log, put into its control group
+//!        ▼ the pid file is moved last
+//!  <run>/<id>/<epoch>/           the same files                     it is this run's, and goes on
+//! ```
+//! Promises: at every moment the pid file says whose it is. Whoever finds one in `spares` ends it; what is in
+//! a run directory is adopted, see `Qemu::adopt`. One that is dropped ends, see [`Bench`].
+
+use super::super::command_line::{self, CONTENTS, Memory, Uplink};
+use super::super::confinement::{Binding, Entrance};
+use super::super::process::{self, PID_FILE, Process};
+use super::super::qmp::{Command, Monitor};
+use super::super::{cable, delta, in_use, migration, sockets};
+use super::bench::Bench;
+use super::disks::Contents;
+use super::kind::Kind;
+use super::template::Template;
+use super::{Workshop, disks, giving_back};
+use crate::{CONSOLE_FILE, LaunchError, LaunchPlan};
+use serde_json::json;
+use std::fs;
+use std::os::fd::AsRawFd as _;
+use std::path::PathBuf;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+use tokio::io::AsyncWriteExt as _;
+
+/// Number of the open log in the machine.
+const LOG: u32 = 10;
+const RESTORE_LIMIT: Duration = Duration::from_secs(30);
+/// For so long one that is to stand ready makes way for others: a host that never rests gets its spares, too.
+const PATIENCE: Duration = Duration::from_secs(10);
+
+/// Files that go with a machine; the pid file goes last.
+const FILES: [&str; 6] = [
+    sockets::AGENT,
+    sockets::MONITOR,
+    sockets::DEBUG_MONITOR,
+    CONSOLE_FILE,
+    process::WORDS_FILE,
+    PID_FILE,
+];
+
+/// What a machine is restored for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Purpose {
+    /// Somebody waits for it.
+    Start,
+    /// It shows that its template is of use. Until one has, every machine of its kind boots.
+    Proof,
+    /// It is to stand ready, and makes way for whatever somebody waits for.
+    Stock,
+}
+
+#[derive(Debug)]
+pub struct Spare {
+    process: Process,
+    monitor: Monitor,
+    bench: Bench,
+}
+
+impl Workshop {
+    /// Restores a machine and leaves it halted; one that nobody waits for has rehearsed by then.
+    pub async fn spare(
+        &self,
+        kind: &Kind,
+        template: &Template,
+        binding: Option<&Binding>,
+        purpose: Purpose,
+    ) -> Result<Spare, LaunchError> {
+        // The first machine of a template only shows under which number they open it.
+        let spare = match self.begin(kind, template, binding).await? {
+            Some(begun) => begun,
+            None => self.begin(kind, template, binding).await?.ok_or_else(|| {
+                let last_words = "it opens its template under another number each time".to_owned();
+                LaunchError::NotStarted { last_words }
+            })?,
+        };
+        let state = &template.state;
+        let restored = match purpose {
+            Purpose::Start => self.restore(&spare, state).await,
+            Purpose::Proof => self.make_ready(&spare, state, kind).await,
+            Purpose::Stock => self.make_ready_beside_others(&spare, state, kind).await,
+        };
+        match restored {
+            Ok(()) => Ok(spare),
+            Err(error) => {
+                spare.end().await;
+                Err(error)
+            }
+        }
+    }
+
+    /// Starts a hypervisor that waits for its state. `None` if it was ended again, for it would have pretended
+    /// holes in the wrong file.
+    async fn begin(
+        &self,
+        kind: &Kind,
+        template: &Template,
+        binding: Option<&Binding>,
+    ) -> Result<Option<Spare>, LaunchError> {
+        let opened = template.memory().and_then(|memory| Ok((memory.metadata()?, memory)));
+        let (identity, memory) =
+            opened.map_err(LaunchError::io("open a template for", &self.spares))?;
+        let inherited = memory.as_raw_fd();
+        let path = PathBuf::from(format!("/proc/self/fd/{inherited}"));
+        let bench = self.bench()?;
+        let node = binding.and_then(|binding| binding.numbers().first().copied());
+        let (wire, mut files) = self.jail.cables.wire(kind.network, &bench.path)?;
+        files.push(memory.into());
+        let pretended_holes =
+            self.machine.clones_give_back.then(|| template.memory_number.load(Relaxed));
+        let entrance = Entrance {
+            processors: binding.map(Binding::processors),
+            // What the guest writes is copied by small pages anyway; for the hypervisor's own small tables
+            // huge ones are 2 to 3 MiB of waste.
+            small_pages: true,
+            pretended_holes,
+            ..Entrance::default()
+        };
+        let entrance = self.jail.entrance(self.machine.user_network, kind.network, entrance);
+        let started = self.spawn(&bench.path, entrance, files, |listeners| {
+            let memory = Memory::Read(&path, node);
+            let (machine, name) = (&self.machine, &bench.name);
+            let mut words =
+                command_line::words_of_kind(machine, kind, name, memory, &wire, listeners);
+            self.jail.enter(&mut words);
+            words
+        });
+        let (process, monitor) = started.await?;
+        let spare = Spare { process, monitor, bench };
+        let Some(expected) = pretended_holes else { return Ok(Some(spare)) };
+        let numbers = giving_back::numbers_of(&identity, spare.process.pid());
+        let numbers = numbers.map_err(LaunchError::io("look into", &spare.bench.path))?;
+        let opened = numbers.into_iter().find(|number| *number != inherited);
+        if opened == Some(expected) {
+            return Ok(Some(spare));
+        }
+        template.memory_number.store(opened.unwrap_or(giving_back::UNKNOWN), Relaxed);
+        spare.end().await;
+        Ok(None)
+    }
+
+    /// Halted it costs nothing, and whoever takes it finds it as important as any other.
+    async fn make_ready_beside_others(
+        &self,
+        spare: &Spare,
+        state: &[u8],
+        kind: &Kind,
+    ) -> Result<(), LaunchError> {
+        spare.process.yield_processors();
+        let mut making = std::pin::pin!(self.make_ready(spare, state, kind));
+        let is_made = match tokio::time::timeout(PATIENCE, making.as_mut()).await {
+            Ok(made) => made.map(|()| true)?,
+            Err(_) => false,
+        };
+        let hurried = spare.process.stop_yielding().await;
+        hurried.map_err(LaunchError::io("hurry", &spare.bench.path))?;
+        if is_made { Ok(()) } else { making.await }
+    }
+
+    async fn make_ready(
+        &self,
+        spare: &Spare,
+        state: &[u8],
+        kind: &Kind,
+    ) -> Result<(), LaunchError> {
+        spare.process.give_way();
+        self.restore(spare, state).await?;
+        self.stage.rehearse(&spare.bench.path, &spare.monitor, kind.network).await
+    }
+
+    /// Through a socket, because QEMU 11 takes no open file.
+    async fn restore(&self, spare: &Spare, state: &[u8]) -> Result<(), LaunchError> {
+        let directory = &spare.bench.path;
+        process::name(directory, &spare.bench.name).map_err(LaunchError::io("name", directory))?;
+        let (mut stream, lend) = migration::socket().map_err(LaunchError::Monitor)?;
+        let commands = vec![
+            Command::new("migrate-set-capabilities", super::capabilities()),
+            lend,
+            Command::new("migrate-incoming", migration::socket_uri()),
+        ];
+        spare.monitor.execute_all(commands).await.map_err(LaunchError::Monitor)?;
+        let write = async {
+            // QEMU may close its end before the last bytes, which it does not need; the monitor tells the outcome.
+            let _ = stream.write_all(state).await;
+            std::future::pending().await
+        };
+        let restored = tokio::select! {
+            restored = spare.monitor.moved(RESTORE_LIMIT) => restored,
+            never = write => never,
+        };
+        restored.map_err(|_| self.died(directory))
+    }
+}
+
+/// The commands that hand a machine its disks and its log. Blocks.
+fn open_files(plan: &LaunchPlan) -> Result<Vec<Command>, LaunchError> {
+    let contents = Contents {
+        base: &plan.base,
+        delta: &plan.delta,
+        blank: &delta::blank(&plan.datastore, plan.delta_size),
+        // Of one that is removed when it ends nobody looks for anything after a loss of power.
+        kept: !plan.spec.auto_remove,
+        nodes: CONTENTS.map(|(_, node)| node),
+        first: 1,
+    };
+    let mut commands = contents.plug()?;
+    let log = fs::File::options().append(true).create(true).open(&plan.log);
+    commands.push(Command::give(LOG, log.map_err(LaunchError::io("open", &plan.log))?));
+    Ok(commands)
+}
+
+impl Spare {
+    /// Makes it the machine of a plan, and lets it go on; it ends if it cannot be that.
+    pub async fn become_machine(
+        self,
+        plan: &LaunchPlan,
+        entrance: &Entrance,
+    ) -> Result<(Process, Monitor), LaunchError> {
+        match self.hand_over(plan, entrance).await {
+            Ok(()) => Ok((self.process, self.monitor)),
+            Err(error) => {
+                self.end().await;
+                Err(error)
+            }
+        }
+    }
+
+    async fn hand_over(&self, plan: &LaunchPlan, entrance: &Entrance) -> Result<(), LaunchError> {
+        let Spare { process, monitor, bench } = self;
+        let own = plan.clone();
+        let mut commands = delta::off_thread(&plan.delta, move || open_files(&own)).await?;
+        let log = json!({ "out": disks::path(LOG), "append": true });
+        let log = json!({ "id": "log", "backend": { "type": "file", "data": log } });
+        commands.push(Command::new("chardev-add", log));
+        commands.push(Command::new("device_add", command_line::log_device()));
+        // Its guest is halted until both are done.
+        let (admitted, plugged) =
+            tokio::join!(entrance.admit(process.pid()), monitor.execute_all(commands));
+        let admitted = admitted.and_then(|()| process.matter());
+        admitted.map_err(LaunchError::io("confine", &bench.path))?;
+        plugged.map_err(|error| in_use(LaunchError::Monitor(error), &plan.delta))?;
+        disks::plug(monitor, &plan.volumes).await?;
+        let cable = (Uplink::of(&plan.network) == Uplink::Switch).then_some(cable::FILE);
+        for file in cable.into_iter().chain(FILES) {
+            let target = plan.run_directory.join(file);
+            fs::rename(bench.path.join(file), &target).map_err(LaunchError::io("move", &target))?;
+        }
+        // From here on it is found by whoever looks for the run.
+        monitor.execute("cont", json!(null)).await.map(drop).map_err(LaunchError::Monitor)
+    }
+
+    /// Whether it can still be somebody's.
+    pub fn lives(&self) -> bool {
+        self.monitor.is_open()
+    }
+
+    /// Ends it and removes what it had.
+    pub async fn end(self) {
+        self.process.end().await;
+    }
+}

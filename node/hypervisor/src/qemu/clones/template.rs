@@ -1,0 +1,326 @@
+//! Templates: machines that were booted once, halted and written down, for others to start from.
+//!
+//! ```text
+//! <templates>/<key>/memory        the guest's memory; each node holds a sealed copy, which its clones map,
+//!                                 keeping what they write to themselves
+//! <templates>/<key>/state         the rest of the machine
+//! <templates>/<key>/kind.json
+//! ```
+//! The key is made of all that a guest sees of its machine, of kernel and agent, of the hypervisor and of the
+//! host's boot: a template is not written through to the disk, and so holds for one boot.
+//!
+//! Promises: a template appears whole or not at all, also where several nodes of one machine share the
+//! directory; it is never written to again. Removing one takes it from no clone: what is mapped stays.
+
+use super::super::command_line::{self, Machine, Memory};
+use super::super::confinement::Entrance;
+use super::super::migration;
+use super::super::process::{self, Process};
+use super::super::qmp::{Command, Monitor};
+use super::kind::Kind;
+use super::{Workshop, giving_back};
+use crate::{LaunchError, MonitorError};
+use berth_model::cluster::host::Accelerator;
+use std::fs;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::AtomicI32;
+use std::time::Duration;
+use tokio::io::AsyncReadExt as _;
+
+/// Raised when machines of one kind are laid out otherwise.
+const LAYOUT: u32 = 2;
+const KIND_FILE: &str = "kind.json";
+const MEMORY_FILE: &str = "memory";
+const STATE_FILE: &str = "state";
+/// Templates on the disk.
+const KEPT_MAX: usize = 16;
+const SAVE_LIMIT: Duration = Duration::from_secs(60);
+
+#[derive(Clone, Debug)]
+pub struct Template {
+    /// Sealed: whoever has it open can read it, and nobody can write to it ever again.
+    memory: Arc<fs::File>,
+    /// The rest of the machine.
+    pub state: Arc<[u8]>,
+    /// Under which the latest of its clones opened `memory`, see [`giving_back`].
+    pub memory_number: Arc<AtomicI32>,
+}
+
+impl Template {
+    async fn open(directory: &Path) -> Result<Template, LaunchError> {
+        let path = directory.join(MEMORY_FILE);
+        let source = path.clone();
+        let sealed = tokio::task::spawn_blocking(move || sealed(&source)).await;
+        let memory = sealed.unwrap_or_else(|error| Err(std::io::Error::other(error)));
+        let memory = memory.map_err(LaunchError::io("read", &path))?.into();
+        let path = directory.join(STATE_FILE);
+        let state = tokio::fs::read(&path).await.map_err(LaunchError::io("read", &path))?.into();
+        Ok(Template { memory, state, memory_number: Arc::new(giving_back::UNKNOWN.into()) })
+    }
+
+    /// For one clone.
+    pub fn memory(&self) -> std::io::Result<fs::File> {
+        Ok(process::out_of_the_way(&*self.memory)?.into())
+    }
+}
+
+/// What a file holds, in memory that cannot be changed: QEMU opens a guest's memory for writing, also where
+/// it keeps what is written to itself, and one that is hijacked must not reach other guests through it.
+fn sealed(path: &Path) -> std::io::Result<fs::File> {
+    use rustix::fs::{MemfdFlags, SealFlags, SeekFrom, fcntl_add_seals, memfd_create, seek};
+    use std::os::unix::fs::FileExt as _;
+    const PAGE: usize = 4096;
+    let source = fs::File::open(path)?;
+    let flags = MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING;
+    let memory = fs::File::from(memfd_create("berth-template", flags)?);
+    memory.set_len(source.metadata()?.len())?;
+    let (mut buffer, nothing) = (vec![0; 1 << 20], [0_u8; PAGE]);
+    let mut at = 0;
+    loop {
+        // What was never written, which is most of a large memory, is not even read.
+        at = match seek(&source, SeekFrom::Data(at)) {
+            Ok(at) => at,
+            Err(rustix::io::Errno::NXIO) => break,
+            Err(error) => return Err(error.into()),
+        };
+        let end = seek(&source, SeekFrom::Hole(at))?;
+        while at < end {
+            let room = usize::try_from(end - at).unwrap_or(usize::MAX).min(buffer.len());
+            let count = source.read_at(&mut buffer[..room], at)?;
+            if count == 0 {
+                return Err(std::io::ErrorKind::UnexpectedEof.into());
+            }
+            // Pages that hold nothing take no memory.
+            for (number, page) in buffer[..count].chunks(PAGE).enumerate() {
+                if *page != nothing[..page.len()] {
+                    memory.write_all_at(page, at + (number * PAGE) as u64)?;
+                }
+            }
+            at += count as u64;
+        }
+    }
+    fcntl_add_seals(
+        &memory,
+        SealFlags::WRITE | SealFlags::SHRINK | SealFlags::GROW | SealFlags::SEAL,
+    )?;
+    Ok(memory)
+}
+
+/// All that makes a template of another host, boot or build useless here. `taps`: its network
+/// device is another one to the guest, too, for it offers more.
+pub fn surroundings(machine: &Machine, version: &str, taps: bool) -> String {
+    let stamp = |path: &Path| {
+        use std::os::unix::fs::MetadataExt as _;
+        fs::metadata(path).map_or_else(
+            |_| "none".to_owned(),
+            |file| format!("{}.{}.{}", file.len(), file.mtime(), file.mtime_nsec()),
+        )
+    };
+    let accelerator = match machine.accelerator {
+        Accelerator::Kvm => "kvm",
+        Accelerator::Tcg => "tcg",
+        Accelerator::Simulated => "simulated",
+    };
+    let (kernel, initramfs) = (stamp(&machine.kernel), stamp(&machine.initramfs));
+    let boot = process::boot_id().unwrap_or_default();
+    let (kind, network) = (&machine.machine_type, machine.user_network);
+    let devices = format!("{network:?} {taps} {}", machine.clones_give_back);
+    format!("{LAYOUT} {version} {kind} {accelerator} {devices} {kernel} {initramfs} {boot}")
+}
+
+/// Name of the directory of a kind's template.
+fn key(surroundings: &str, kind: &Kind) -> String {
+    let Kind { vcpus, memory, cpu_model, network } = kind;
+    let about = format!("{surroundings} {vcpus} {} {cpu_model} {network:?}", memory.0);
+    // FNV-1a, which stays the same from build to build.
+    let hash = about.bytes().fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
+        (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3)
+    });
+    format!("{}m-{vcpus}c-{hash:016x}", memory.as_mib())
+}
+
+/// Removes the oldest templates where there are too many; nobody who has one open misses its files.
+fn prune(templates: &Path) {
+    let mut found: Vec<_> = fs::read_dir(templates)
+        .into_iter()
+        .flatten()
+        .flatten()
+        .filter_map(|entry| {
+            let made = fs::metadata(entry.path().join(KIND_FILE)).ok()?.modified().ok()?;
+            Some((made, entry.path()))
+        })
+        .collect();
+    found.sort();
+    for (_, path) in found.iter().rev().skip(KEPT_MAX) {
+        if let Err(error) = fs::remove_dir_all(path) {
+            tracing::warn!(template = %path.display(), %error, "cannot remove an old template");
+        }
+    }
+}
+
+/// Kinds of which there are templates, of whatever boot and build; those of others are removed.
+pub fn survey(templates: &Path, surroundings: &str) -> Vec<Kind> {
+    let mut kinds = Vec::new();
+    for entry in fs::read_dir(templates).into_iter().flatten().flatten() {
+        let path = entry.path();
+        let Ok(bytes) = fs::read(path.join(KIND_FILE)) else { continue };
+        let Ok(kind) = serde_json::from_slice::<Kind>(&bytes) else { continue };
+        if entry.file_name().to_str() != Some(&key(surroundings, &kind))
+            && let Err(error) = fs::remove_dir_all(&path)
+        {
+            tracing::warn!(template = %path.display(), %error, "cannot remove an old template");
+        }
+        kinds.push(kind);
+    }
+    kinds
+}
+
+impl Workshop {
+    /// The template of a kind, made if there is none.
+    pub async fn template(&self, kind: &Kind) -> Result<Template, LaunchError> {
+        let directory = self.templates.join(key(&self.surroundings, kind));
+        if directory.join(KIND_FILE).is_file() {
+            return Template::open(&directory).await;
+        }
+        let _turn = self.turn().await?;
+        if directory.join(KIND_FILE).is_file() {
+            return Template::open(&directory).await;
+        }
+        let word = berth_node_base::randomness::word();
+        let making = self.templates.join(format!(".making.{word}"));
+        fs::create_dir_all(&making).map_err(LaunchError::io("make", &making))?;
+        let made = self.make_template(kind, &making).await;
+        let named = made.and_then(|()| {
+            fs::rename(&making, &directory).map_err(LaunchError::io("name", &directory))
+        });
+        // What became a template is not there any more.
+        let _ = fs::remove_dir_all(&making);
+        named?;
+        let template = Template::open(&directory).await;
+        prune(&self.templates);
+        template
+    }
+
+    /// One at a time on a machine; the others then find it made.
+    async fn turn(&self) -> Result<fs::File, LaunchError> {
+        let path = self.templates.join("lock");
+        let wait = {
+            let path = path.clone();
+            move || {
+                let file = fs::File::create(path)?;
+                rustix::fs::flock(&file, rustix::fs::FlockOperation::LockExclusive)?;
+                Ok(file)
+            }
+        };
+        let turn = tokio::task::spawn_blocking(wait).await;
+        turn.unwrap_or_else(|error| Err(std::io::Error::other(error)))
+            .map_err(LaunchError::io("lock", &path))
+    }
+
+    async fn make_template(&self, kind: &Kind, making: &Path) -> Result<(), LaunchError> {
+        let memory = making.join(MEMORY_FILE);
+        let bench = self.bench()?;
+        // It makes way for nobody: until it is there, every machine of its kind boots.
+        let entrance =
+            self.jail.entrance(self.machine.user_network, kind.network, Entrance::default());
+        let (wire, files) = self.jail.cables.wire(kind.network, &bench.path)?;
+        let started = self.spawn(&bench.path, entrance, files, |listeners| {
+            let memory = Memory::Written(&memory);
+            let (machine, name) = (&self.machine, &bench.name);
+            let mut words =
+                command_line::words_of_kind(machine, kind, name, memory, &wire, listeners);
+            self.jail.enter(&mut words);
+            words
+        });
+        let (process, monitor) = started.await?;
+        let saved = self.save(&process, &monitor, kind, &bench.path, making).await;
+        process.end().await;
+        saved?;
+        let about = serde_json::to_vec(kind).map_err(std::io::Error::from);
+        let path = making.join(KIND_FILE);
+        about.and_then(|about| fs::write(&path, about)).map_err(LaunchError::io("write", &path))
+    }
+
+    async fn save(
+        &self,
+        process: &Process,
+        monitor: &Monitor,
+        kind: &Kind,
+        bench: &Path,
+        making: &Path,
+    ) -> Result<(), LaunchError> {
+        tokio::select! {
+            rehearsed = self.stage.rehearse(bench, monitor, kind.network) => rehearsed?,
+            () = process.ended() => return Err(self.died(bench)),
+        }
+        let (mut stream, lend) = migration::socket().map_err(LaunchError::Monitor)?;
+        let commands = vec![
+            Command::new("migrate-set-capabilities", super::capabilities()),
+            lend,
+            Command::new("migrate", migration::socket_uri()),
+        ];
+        monitor.execute_all(commands).await.map_err(LaunchError::Monitor)?;
+        let (path, mut state) = (making.join(STATE_FILE), Vec::new());
+        let read = async { stream.read_to_end(&mut state).await.map_err(MonitorError::Io) };
+        let saved = async { tokio::try_join!(read, monitor.moved(SAVE_LIMIT)) };
+        let saved = tokio::time::timeout(SAVE_LIMIT, saved).await;
+        saved.unwrap_or(Err(MonitorError::Silent(SAVE_LIMIT))).map_err(LaunchError::Monitor)?;
+        tokio::fs::write(&path, state).await.map_err(LaunchError::io("write", &path))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::Uplink;
+    use super::*;
+    use berth_model::Bytes;
+
+    fn kind() -> Kind {
+        let cpu_model = "Nehalem".to_owned();
+        Kind { vcpus: 1, memory: Bytes::mib(128), cpu_model, network: Uplink::User }
+    }
+
+    #[test]
+    fn memory_that_is_sealed_is_read_and_never_written() {
+        use std::os::unix::fs::FileExt as _;
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("memory");
+        let content = [vec![0; 4096], vec![7; 4096], vec![0; 8192]].concat();
+        fs::write(&path, &content).unwrap();
+        let memory = sealed(&path).unwrap();
+        let mut read = vec![1; content.len()];
+        memory.read_exact_at(&mut read, 0).unwrap();
+        assert_eq!(read, content);
+        assert!(memory.write_all_at(b"x", 0).is_err());
+        assert!(memory.set_len(1).is_err());
+    }
+
+    #[test]
+    fn whatever_a_guest_can_see_makes_another_key() {
+        let same = key("a", &kind());
+        assert_eq!(key("a", &kind()), same);
+        assert!(same.starts_with("128m-1c-"), "{same}");
+        let others = [
+            key("b", &kind()),
+            key("a", &Kind { vcpus: 2, ..kind() }),
+            key("a", &Kind { network: Uplink::None, ..kind() }),
+            key("a", &Kind { network: Uplink::Switch, ..kind() }),
+            key("a", &Kind { cpu_model: "max".to_owned(), ..kind() }),
+        ];
+        assert!(!others.contains(&same));
+    }
+
+    #[test]
+    fn templates_of_another_boot_are_removed_and_their_kinds_known() {
+        let root = tempfile::tempdir().unwrap();
+        for surroundings in ["now", "before"] {
+            let directory = root.path().join(key(surroundings, &kind()));
+            fs::create_dir(&directory).unwrap();
+            fs::write(directory.join(KIND_FILE), serde_json::to_vec(&kind()).unwrap()).unwrap();
+        }
+        assert_eq!(survey(root.path(), "now"), [kind(), kind()]);
+        assert_eq!(survey(root.path(), "now"), [kind()]);
+        assert!(root.path().join(key("now", &kind())).is_dir());
+    }
+}

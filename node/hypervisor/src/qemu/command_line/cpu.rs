@@ -1,0 +1,66 @@
+//! The CPU that a guest sees. Pure.
+//!
+//! The features of a level never change: running guests migrate between releases.
+
+use berth_model::cluster::cpu::{CpuLevel, split_flags};
+
+/// Beyond x86-64-v3 itself: AES, carry-less multiplication and XSAVEOPT, which nearly all such CPUs have.
+const V3: [&str; 12] = [
+    "abm",
+    "aes",
+    "avx",
+    "avx2",
+    "bmi1",
+    "bmi2",
+    "f16c",
+    "fma",
+    "movbe",
+    "pclmulqdq",
+    "xsave",
+    "xsaveopt",
+];
+const V4: [&str; 5] = ["avx512bw", "avx512cd", "avx512dq", "avx512f", "avx512vl"];
+
+/// What a level adds to the lowest, by QEMU's names.
+pub fn features(level: CpuLevel) -> Vec<&'static str> {
+    match level {
+        CpuLevel::V2 => Vec::new(),
+        CpuLevel::V3 => V3.to_vec(),
+        CpuLevel::V4 => [&V3[..], &V4].concat(),
+    }
+}
+
+/// The value of `-cpu`. With `enforce`, QEMU fails instead of leaving out a feature that the host lacks.
+/// Nested hosts may lack `vme`, which a 64-bit guest cannot use.
+pub fn option(model: &str) -> String {
+    let (name, flags) = split_flags(model);
+    let Some(level) = CpuLevel::named(name) else {
+        return if flags.is_empty() {
+            name.to_owned()
+        } else {
+            format!("{name},-vme{flags},enforce")
+        };
+    };
+    let added: String = features(level).iter().flat_map(|feature| [",+", feature]).collect();
+    format!("{}{added},-vme{flags},enforce", CpuLevel::V2.model())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn levels_expand_to_fixed_features_and_other_models_pass_through() {
+        let v3 = "Nehalem,+abm,+aes,+avx,+avx2,+bmi1,+bmi2,+f16c,+fma,+movbe,+pclmulqdq,+xsave,+xsaveopt";
+        assert_eq!(option("x86-64-v3"), format!("{v3},-vme,enforce"));
+        let v4 = "+avx512bw,+avx512cd,+avx512dq,+avx512f,+avx512vl";
+        assert_eq!(option("x86-64-v4"), format!("{v3},{v4},-vme,enforce"));
+        assert_eq!([option("Nehalem"), option("EPYC-v2")], ["Nehalem", "EPYC-v2"]);
+    }
+
+    #[test]
+    fn flags_are_enforced() {
+        assert_eq!(option("Nehalem,+ssbd"), "Nehalem,-vme,+ssbd,enforce");
+        assert!(option("x86-64-v3,+ssbd,-aes").ends_with("+xsaveopt,-vme,+ssbd,-aes,enforce"));
+    }
+}

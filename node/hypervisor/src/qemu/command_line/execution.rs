@@ -1,0 +1,42 @@
+//! What depends on whether the processor or QEMU's translator executes a guest. Pure.
+
+use berth_model::cluster::host::Accelerator;
+
+/// The guest kernel's command line.
+///
+/// Under translation the calibration loops cost most of a second and go wrong on a busy host, so
+/// their results are handed in; a translated guest reads the host's own time stamp counter.
+pub fn kernel_command_line(accelerator: Accelerator, tsc_khz: Option<u64>) -> String {
+    let mut line = String::from("console=ttyS0 quiet panic=-1 8250.nr_uarts=1 audit=0");
+    match accelerator {
+        Accelerator::Kvm => {}
+        Accelerator::Tcg | Accelerator::Simulated => {
+            line.push_str(
+                " no_timer_check random.trust_cpu=on mitigations=off nokaslr init_on_alloc=0 \
+                 i8042.noaux i8042.nokbd cryptomgr.notests",
+            );
+            if let Some(khz) = tsc_khz {
+                // A jiffy is 4 ms in this kernel.
+                line.push_str(&format!(" tsc=reliable tsc_early_khz={khz} lpj={}", khz * 4));
+            }
+        }
+    }
+    line
+}
+
+/// Translated code is kept for reuse in so many MiB, where QEMU's default of a quarter of the guest's memory is
+/// charged to nobody. What does not fit makes all of it go and be translated again.
+#[derive(Clone, Copy, Debug)]
+pub enum Translated {
+    /// The code of a boot is not needed again, and an ordinary container's fits.
+    Boot = 32,
+    /// A rehearsal leaves 30 MiB, which are what it was for; a container's own code comes on top.
+    Clone = 64,
+}
+
+pub fn accelerator(accelerator: Accelerator, translated: Translated) -> String {
+    match accelerator {
+        Accelerator::Kvm => "kvm".to_owned(),
+        Accelerator::Tcg | Accelerator::Simulated => format!("tcg,tb-size={}", translated as u32),
+    }
+}

@@ -1,0 +1,393 @@
+//! QEMU's command line for one container VM. Pure: a plan and what the host found out go in, words
+//! come out.
+//!
+//! Promises: every path is safe from QEMU's own syntax (JSON where QEMU takes it, commas doubled
+//! elsewhere); the machine type is pinned, so that a restart under a newer QEMU gives the guest the
+//! same machine; addresses of devices never depend on which optional devices there are.
+//! Does not: look at files, or know how the process is started.
+//!
+//! The machine stands here; `disks`, `volumes` and `network` add their devices, `execution` what depends on the
+//! accelerator.
+
+pub mod cpu;
+mod disks;
+mod execution;
+mod network;
+pub mod volumes;
+
+use super::clones::Kind;
+use crate::{CONSOLE_FILE, LaunchPlan};
+use berth_model::cluster::host::Accelerator;
+use berth_model::guest::{AGENT_PORT, LOG_PORT, NOBODYS_MAC};
+use berth_model::{Bytes, VolumeId};
+pub use disks::{CONTENTS, Disk, blank};
+use execution::{Translated, accelerator, kernel_command_line};
+pub use network::{Uplink, Wire};
+use serde_json::{Value, json};
+use std::collections::BTreeSet;
+use std::ffi::OsString;
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+
+/// Slots behind which devices sit or can be plugged later: base, delta, nic, volumes, and room. There is no
+/// entropy device: the node seeds a guest through its agent.
+const ROOT_PORTS: u32 = 6;
+
+/// What a guest that is made ahead takes its disks to have room for: its file systems know better, and a
+/// disk that is exchanged below it never outgrows this.
+const ROOM: u64 = 16 << 40;
+
+/// From this size on, a machine has room for the packed kernel, the unpacked one and the initramfs.
+const UNPACKS_KERNEL: Bytes = Bytes::mib(128);
+
+/// What holds for every container VM of a host.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Machine {
+    /// Such as `pc-q35-7.2`.
+    pub machine_type: String,
+    pub accelerator: Accelerator,
+    pub kernel: PathBuf,
+    /// For machines without room to unpack `kernel` themselves.
+    pub unpacked_kernel: PathBuf,
+    pub initramfs: PathBuf,
+    /// Rate of the host's time stamp counter, which translated guests read as it is.
+    pub tsc_khz: Option<u64>,
+    pub user_network: UserNetwork,
+    /// Whether clones have a balloon, as machines that boot do.
+    pub clones_give_back: bool,
+}
+
+/// What guests reach through the hypervisor's user-mode network.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum UserNetwork {
+    /// What the node's own process could reach, the machine's loopback (as 10.0.2.2) included.
+    /// Right where the node lives in a network namespace of its own.
+    #[default]
+    Open,
+    /// Nothing at all: the device is there, but no packet leaves the host. For machines whose
+    /// loopback serves what guests must not reach.
+    Restricted,
+}
+
+/// File descriptors of listening sockets that the process inherits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Listeners {
+    pub agent: i32,
+    pub monitor: i32,
+    /// For people with a question, while the node holds the other one.
+    pub debug_monitor: i32,
+}
+
+/// Where a machine's guest comes from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Beginning {
+    Boot,
+    /// From a machine of another host, which has a balloon or none. It stays halted when it has all of that.
+    Arrival {
+        balloon: bool,
+    },
+}
+
+/// The words behind the program's name. `direct` are volumes that are written past the host's page cache.
+pub fn words(
+    machine: &Machine,
+    plan: &LaunchPlan,
+    direct: &BTreeSet<VolumeId>,
+    wire: &Wire,
+    listeners: Listeners,
+) -> Vec<OsString> {
+    words_from(Beginning::Boot, machine, plan, direct, wire, listeners)
+}
+
+/// As [`words`], of a machine that need not boot.
+pub fn words_from(
+    beginning: Beginning,
+    machine: &Machine,
+    plan: &LaunchPlan,
+    direct: &BTreeSet<VolumeId>,
+    wire: &Wire,
+    listeners: Listeners,
+) -> Vec<OsString> {
+    let mut words = Words::default();
+    words.machine(machine, &plan.name(), &plan.cpu_model, &plan.numa, Translated::Boot);
+    match beginning {
+        Beginning::Boot => words.kernel(machine, plan.memory),
+        Beginning::Arrival { .. } => {
+            words.pair("-incoming", "defer");
+            words.flag("-S");
+        }
+    }
+    words.processors_and_memory(plan.vcpus, plan.memory, &plan.numa);
+    words.console_and_monitors(listeners);
+    words.root_ports();
+    words.agent_port(listeners);
+    words.log_port(&plan.log);
+    if beginning != (Beginning::Arrival { balloon: false }) {
+        words.balloon();
+    }
+    words.disks(plan);
+    words.volumes(&plan.volumes, direct);
+    words.network(machine, wire, plan.mac());
+    words.0
+}
+
+/// The same machine with nothing but the agent in it, to see whether a guest comes up.
+pub fn probe_words(machine: &Machine, listeners: Listeners) -> Vec<OsString> {
+    let mut words = Words::default();
+    words.machine(machine, "berth-probe", "host", &[], Translated::Boot);
+    words.kernel(machine, UNPACKS_KERNEL);
+    words.processors_and_memory(1, UNPACKS_KERNEL, &[]);
+    words.console_and_monitors(listeners);
+    words.agent_port(listeners);
+    words.0
+}
+
+/// Where the memory of a machine that is made ahead lies.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Memory<'a> {
+    /// In this file, for others to start from.
+    Written(&'a Path),
+    /// As this file has it; what is written stays in the machine. Bound to a NUMA node, if to any.
+    Read(&'a Path, Option<u16>),
+}
+
+/// The machine of [`words`] before it is anybody's: nothing is in its disks, and it has no log port. With
+/// memory to be written it boots; with memory to be read it waits for the rest of its state.
+pub fn words_of_kind(
+    machine: &Machine,
+    kind: &Kind,
+    name: &str,
+    memory: Memory<'_>,
+    wire: &Wire,
+    listeners: Listeners,
+) -> Vec<OsString> {
+    let mut words = Words::default();
+    let translated = match memory {
+        Memory::Written(_) => Translated::Boot,
+        Memory::Read(..) => Translated::Clone,
+    };
+    words.machine(machine, name, &kind.cpu_model, &[], translated);
+    words.processors(kind.vcpus, 1);
+    let mib = kind.memory.as_mib();
+    words.pair("-m", format!("size={mib}M"));
+    let (path, share, node) = match memory {
+        Memory::Written(path) => {
+            words.kernel(machine, kind.memory);
+            (path, true, None)
+        }
+        Memory::Read(path, node) => {
+            words.pair("-incoming", "defer");
+            (path, false, node)
+        }
+    };
+    let mut backend = json!({
+        "qom-type": "memory-backend-file", "id": "ram", "size": mib << 20,
+        "mem-path": path_text(path), "share": share,
+    });
+    bind(&mut backend, node);
+    words.json("-object", backend);
+    words.console_and_monitors(listeners);
+    words.root_ports();
+    words.agent_port(listeners);
+    if machine.clones_give_back {
+        words.balloon();
+    }
+    for (disk, read_only) in [(Disk::Base, true), (Disk::Delta, false)] {
+        words.json(
+            "-blockdev",
+            json!({
+                "driver": "null-co", "node-name": disk.empty_node(), "size": ROOM,
+                "read-zeroes": true, "read-only": read_only,
+            }),
+        );
+        words.json("-device", disk.device(disk.empty_node()));
+    }
+    words.network(machine, wire, NOBODYS_MAC);
+    words.0
+}
+
+/// The port that output goes to, for the command line or the monitor.
+pub fn log_device() -> Value {
+    json!({
+        "driver": "virtserialport", "id": "log-port", "bus": "serial.0", "nr": 2, "chardev": "log",
+        "name": LOG_PORT,
+    })
+}
+
+/// Which virtual CPUs each of the guest's NUMA nodes has: as evenly as they divide, the first ones
+/// more; none where there are fewer than nodes.
+pub fn processors_of_nodes(vcpus: u64, nodes: usize) -> Vec<Range<u64>> {
+    let count = nodes.max(1) as u64;
+    let start = |node: u64| node * (vcpus / count) + node.min(vcpus % count);
+    (0..count).map(|node| start(node)..start(node + 1)).collect()
+}
+
+#[derive(Default)]
+struct Words(Vec<OsString>);
+
+impl Words {
+    fn flag(&mut self, flag: &str) {
+        self.0.push(flag.into());
+    }
+
+    fn pair(&mut self, flag: &str, value: impl Into<OsString>) {
+        self.0.push(flag.into());
+        self.0.push(value.into());
+    }
+
+    fn json(&mut self, flag: &str, value: serde_json::Value) {
+        self.pair(flag, value.to_string());
+    }
+
+    fn machine(
+        &mut self,
+        machine: &Machine,
+        name: &str,
+        cpu_model: &str,
+        numa: &[u16],
+        translated: Translated,
+    ) {
+        self.pair("-name", format!("guest={name},process=berth-vm"));
+        self.flag("-nodefaults");
+        self.flag("-no-user-config");
+        self.flag("-no-reboot");
+        self.pair("-display", "none");
+        self.pair("-accel", accelerator(machine.accelerator, translated));
+        // Memory in several parts is named by the guest's NUMA nodes instead.
+        let memory = if numa.len() > 1 { "" } else { "memory-backend=ram," };
+        let devices = "sata=off,smm=off,vmport=off,usb=off";
+        self.pair("-machine", format!("{},{memory}{devices}", machine.machine_type));
+        self.pair("-cpu", cpu::option(cpu_model));
+    }
+
+    /// Only a kernel that unpacks itself randomises its addresses.
+    fn kernel(&mut self, machine: &Machine, memory: Bytes) {
+        let is_small = memory < UNPACKS_KERNEL;
+        self.pair("-kernel", if is_small { &machine.unpacked_kernel } else { &machine.kernel });
+        self.pair("-initrd", &machine.initramfs);
+        self.pair("-append", kernel_command_line(machine.accelerator, machine.tsc_khz));
+    }
+
+    fn processors(&mut self, vcpus: u64, sockets: u64) {
+        let cores = vcpus / sockets.max(1);
+        self.pair(
+            "-smp",
+            format!("cpus={vcpus},maxcpus={vcpus},sockets={sockets},cores={cores},threads=1"),
+        );
+    }
+
+    /// `numa` are the host's nodes that memory is bound to. With more than one the guest has as many
+    /// itself, each with its part of the virtual CPUs and of the memory.
+    fn processors_and_memory(&mut self, vcpus: u64, memory: Bytes, numa: &[u16]) {
+        // A socket that lay on two nodes would be a machine that nobody builds.
+        self.processors(vcpus, if numa.len() > 1 { vcpus } else { 1 });
+        let memory = memory.as_mib();
+        self.pair("-m", format!("size={memory}M"));
+        if numa.len() < 2 {
+            self.memory_backend("ram", memory, numa.first().copied());
+            return;
+        }
+        let part = memory / numa.len() as u64;
+        for (at, (node, range)) in
+            numa.iter().zip(processors_of_nodes(vcpus, numa.len())).enumerate()
+        {
+            // The last has what does not divide.
+            let size = if at + 1 == numa.len() { memory - part * at as u64 } else { part };
+            self.memory_backend(&format!("ram{at}"), size, Some(*node));
+            let mut words = format!("node,nodeid={at},memdev=ram{at}");
+            if !range.is_empty() {
+                words.push_str(&format!(",cpus={}-{}", range.start, range.end - 1));
+            }
+            self.pair("-numa", words);
+        }
+    }
+
+    fn memory_backend(&mut self, id: &str, mib: u64, node: Option<u16>) {
+        let mut backend = json!({ "qom-type": "memory-backend-ram", "id": id, "size": mib << 20 });
+        bind(&mut backend, node);
+        self.json("-object", backend);
+    }
+
+    fn console_and_monitors(&mut self, listeners: Listeners) {
+        self.pair("-chardev", format!("file,id=console,path={CONSOLE_FILE},append=on"));
+        self.pair("-serial", "chardev:console");
+        for (id, fd) in [("monitor", listeners.monitor), ("debug-monitor", listeners.debug_monitor)]
+        {
+            self.pair("-chardev", format!("socket,id={id},fd={fd},server=on,wait=off"));
+            self.pair("-qmp", format!("chardev:{id}"));
+        }
+    }
+
+    fn root_ports(&mut self) {
+        for port in 0..ROOT_PORTS {
+            self.json(
+                "-device",
+                json!({
+                    "driver": "pcie-root-port", "id": format!("rp{port}"), "bus": "pcie.0",
+                    "chassis": port + 1, "slot": port + 1, "addr": format!("{:#x}", port + 2),
+                }),
+            );
+        }
+    }
+
+    fn agent_port(&mut self, listeners: Listeners) {
+        self.json(
+            "-device",
+            json!({
+                "driver": "virtio-serial-pci", "id": "serial", "bus": "pcie.0", "addr": "0x1e",
+                "max_ports": 4,
+            }),
+        );
+        self.pair("-chardev", format!("socket,id=agent,fd={},server=on,wait=off", listeners.agent));
+        self.json(
+            "-device",
+            json!({
+                "driver": "virtserialport", "bus": "serial.0", "nr": 1, "chardev": "agent",
+                "name": AGENT_PORT,
+            }),
+        );
+    }
+
+    fn log_port(&mut self, log: &Path) {
+        let mut chardev = OsString::from("file,id=log,append=on,path=");
+        chardev.push(doubled_commas(log));
+        self.pair("-chardev", chardev);
+        self.json("-device", log_device());
+    }
+
+    /// Memory that the guest frees goes back to the host.
+    fn balloon(&mut self) {
+        self.json(
+            "-device",
+            json!({
+                "driver": "virtio-balloon-pci", "id": "balloon", "bus": "pcie.0", "addr": "0x1d",
+                "free-page-reporting": true, "deflate-on-oom": true,
+            }),
+        );
+    }
+}
+
+fn bind(backend: &mut Value, node: Option<u16>) {
+    if let Some(node) = node {
+        backend["host-nodes"] = json!([node]);
+        backend["policy"] = json!("bind");
+    }
+}
+
+fn mac_text(mac: [u8; 6]) -> String {
+    mac.map(|byte| format!("{byte:02x}")).join(":")
+}
+
+/// JSON holds text only; a path of ours that is no UTF-8 is refused when options are checked.
+fn path_text(path: &Path) -> String {
+    path.to_string_lossy().into_owned()
+}
+
+/// QEMU's option syntax ends a value at a comma; a doubled one stands for itself.
+pub fn doubled_commas(path: &Path) -> OsString {
+    path_text(path).replace(',', ",,").into()
+}
+
+#[cfg(test)]
+mod tests;

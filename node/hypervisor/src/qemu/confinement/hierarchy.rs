@@ -1,0 +1,275 @@
+//! Where the kernel's control groups are, and which files of a group say what. Pure.
+//!
+//! Two layouts: one tree for every controller (version 2), or a tree for each (version 1). Where
+//! both are mounted, the controllers are in the trees of version 1 if those of cpu and memory are
+//! there.
+//!
+//! Promises: what it answers are paths and texts; nothing is read or written here.
+
+use super::entitlement::Claim;
+use berth_model::Bytes;
+use berth_node_base::mounts;
+use std::path::{Path, PathBuf};
+
+/// `cpu.shares` of a group in version 1 that nobody changed; it stands for a weight of 100.
+const SHARES_DEFAULT: u64 = 1024;
+const SHARES_MIN: u64 = 2;
+const SHARES_MAX: u64 = 262_144;
+const WEIGHT_DEFAULT: u64 = 100;
+const WEIGHT_MAX: u64 = 10_000;
+/// In microseconds; both versions begin with it.
+const CPU_PERIOD: u64 = 100_000;
+
+/// Roots of the trees that hold the controllers of cpu and memory, and the one that counts processes.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Hierarchy {
+    /// Version 1; the same directory again where controllers share a tree. Nobody need count processes.
+    Separate { cpu: PathBuf, memory: PathBuf, pids: Option<PathBuf> },
+    /// Version 2.
+    Unified(PathBuf),
+}
+
+/// What a hypervisor gets at most, whatever it does.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Bounds {
+    pub memory: Bytes,
+    pub processors: u64,
+    pub threads: u64,
+}
+
+/// A file in a group's directory and what is to stand in it.
+pub type Value = (PathBuf, String);
+
+impl Hierarchy {
+    /// From `/proc/self/mountinfo`.
+    pub fn find(mountinfo: &str) -> Option<Hierarchy> {
+        let (mut cpu, mut memory, mut pids, mut unified) = (None, None, None, None);
+        for mount in mounts::parse(mountinfo) {
+            let (point, has) = (mount.point.clone(), |controller| mount.has(controller));
+            match mount.kind.as_str() {
+                "cgroup2" => drop(unified.get_or_insert(point)),
+                "cgroup" => {
+                    if has("cpu") {
+                        cpu.get_or_insert(point.clone());
+                    }
+                    if has("pids") {
+                        pids.get_or_insert(point.clone());
+                    }
+                    if has("memory") {
+                        memory.get_or_insert(point);
+                    }
+                }
+                _ => {}
+            }
+        }
+        match (cpu, memory, unified) {
+            (Some(cpu), Some(memory), _) => Some(Hierarchy::Separate { cpu, memory, pids }),
+            (_, _, Some(unified)) => Some(Hierarchy::Unified(unified)),
+            (Some(_), None, None) | (None, _, None) => None,
+        }
+    }
+
+    /// The same group in every tree, each directory once.
+    pub fn directories(&self, group: &Path) -> Vec<PathBuf> {
+        let group = group.strip_prefix("/").unwrap_or(group);
+        let roots = match self {
+            Hierarchy::Unified(root) => vec![root],
+            Hierarchy::Separate { cpu, memory, pids } => {
+                [cpu, memory].into_iter().chain(pids).collect()
+            }
+        };
+        let mut directories = Vec::new();
+        for directory in roots.into_iter().map(|root| root.join(group)) {
+            if !directories.contains(&directory) {
+                directories.push(directory);
+            }
+        }
+        directories
+    }
+
+    /// What bounds the group of one container VM. A kernel need not know all of it.
+    pub fn bounds(&self, group: &Path, bounds: &Bounds) -> Vec<Value> {
+        let group = group.strip_prefix("/").unwrap_or(group);
+        let quota = bounds.processors.saturating_mul(CPU_PERIOD);
+        let (memory, threads) = (bounds.memory.0.to_string(), bounds.threads.to_string());
+        match self {
+            Hierarchy::Unified(root) => {
+                let group = root.join(group);
+                vec![
+                    (group.join("cpu.max"), format!("{quota} {CPU_PERIOD}")),
+                    (group.join("memory.max"), memory),
+                    (group.join("pids.max"), threads),
+                ]
+            }
+            Hierarchy::Separate { cpu, memory: tree, pids } => {
+                let mut values = vec![
+                    (cpu.join(group).join("cpu.cfs_quota_us"), quota.to_string()),
+                    (tree.join(group).join("memory.limit_in_bytes"), memory),
+                ];
+                if let Some(pids) = pids {
+                    values.push((pids.join(group).join("pids.max"), threads));
+                }
+                values
+            }
+        }
+    }
+
+    /// What stands in the group of one container VM that is entitled to `memory`.
+    pub fn member(&self, group: &Path, claim: &Claim, entitled: Bytes) -> Vec<Value> {
+        let weight = u64::from(claim.cpu_weight).clamp(1, WEIGHT_MAX);
+        let reservation = claim.reservation.min(claim.size);
+        self.values(group, weight, reservation, entitled.max(reservation))
+    }
+
+    /// What stands in the group around them: together they weigh and are entitled to as much as
+    /// each by itself, as if their groups stood beside those of the rest of the machine.
+    pub fn around(&self, group: &Path, claims: &[Claim], entitled: &[Bytes]) -> Vec<Value> {
+        let weight = claims.iter().map(|claim| u64::from(claim.cpu_weight)).sum::<u64>();
+        let reserved = claims.iter().map(|claim| claim.reservation.min(claim.size)).sum();
+        let mut values = self.values(
+            group,
+            weight.max(WEIGHT_DEFAULT),
+            reserved,
+            entitled.iter().copied().sum::<Bytes>().max(reserved),
+        );
+        if let Hierarchy::Separate { .. } = self {
+            // A soft limit around them would only have all of them reclaimed alike.
+            values.retain(|(file, _)| !file.ends_with("memory.soft_limit_in_bytes"));
+        }
+        values
+    }
+
+    fn values(&self, group: &Path, weight: u64, reserved: Bytes, entitled: Bytes) -> Vec<Value> {
+        let group = group.strip_prefix("/").unwrap_or(group);
+        match self {
+            Hierarchy::Unified(root) => {
+                let group = root.join(group);
+                vec![
+                    (group.join("cpu.weight"), weight.clamp(1, WEIGHT_MAX).to_string()),
+                    (group.join("memory.min"), reserved.0.to_string()),
+                    (group.join("memory.low"), entitled.0.to_string()),
+                ]
+            }
+            Hierarchy::Separate { cpu, memory, pids: _ } => {
+                let shares = weight.saturating_mul(SHARES_DEFAULT) / WEIGHT_DEFAULT;
+                let shares = shares.clamp(SHARES_MIN, SHARES_MAX);
+                vec![
+                    (cpu.join(group).join("cpu.shares"), shares.to_string()),
+                    (memory.join(group).join("memory.soft_limit_in_bytes"), entitled.0.to_string()),
+                ]
+            }
+        }
+    }
+
+    /// Groups from the tree's root down to `group`, whose children need both controllers switched
+    /// on: `cgroup.subtree_control` of each. None where every tree is one controller's anyway.
+    pub fn switches(&self, group: &Path) -> Vec<PathBuf> {
+        let Hierarchy::Unified(root) = self else { return Vec::new() };
+        let group = group.strip_prefix("/").unwrap_or(group);
+        let mut above: Vec<&Path> = group.ancestors().collect();
+        above.reverse();
+        above.into_iter().map(|part| root.join(part).join("cgroup.subtree_control")).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const HYBRID: &str = "\
+        31 23 0:28 / /sys/fs/cgroup rw,relatime - tmpfs tmpfs rw,mode=755\n\
+        32 31 0:29 / /sys/fs/cgroup/cpu,cpuacct rw,relatime - cgroup cgroup rw,cpu,cpuacct\n\
+        35 31 0:32 / /sys/fs/cgroup/mem\\040ory rw,relatime - cgroup cgroup rw,memory\n\
+        36 31 0:33 / /sys/fs/cgroup/pids rw,relatime - cgroup cgroup rw,pids\n\
+        41 31 0:38 / /sys/fs/cgroup/unified rw,relatime - cgroup2 cgroup2 rw\n";
+    const UNIFIED: &str = "\
+        25 20 0:22 / /sys/fs/cgroup rw,nosuid shared:4 - cgroup2 cgroup2 rw,memory_recursiveprot\n";
+
+    fn claim() -> Claim {
+        let (size, reservation) = (Bytes::mib(256), Bytes::mib(64));
+        Claim { size, reservation, cpu_weight: 250, memory_weight: 100 }
+    }
+
+    fn values(hierarchy: &Hierarchy, entitled: Bytes) -> Vec<(String, String)> {
+        let values = hierarchy.member(Path::new("/berth-a/vm"), &claim(), entitled);
+        values.into_iter().map(|(file, text)| (file.display().to_string(), text)).collect()
+    }
+
+    #[test]
+    fn trees_of_version_1_win_where_they_have_the_controllers() {
+        let found = Hierarchy::find(HYBRID).unwrap();
+        let (cpu, memory) = ("/sys/fs/cgroup/cpu,cpuacct", "/sys/fs/cgroup/mem ory");
+        let pids = Some("/sys/fs/cgroup/pids".into());
+        assert_eq!(found, Hierarchy::Separate { cpu: cpu.into(), memory: memory.into(), pids });
+        let without_memory: Vec<&str> =
+            HYBRID.lines().filter(|line| !line.contains("memory")).collect();
+        let found = Hierarchy::find(&without_memory.join("\n")).unwrap();
+        assert_eq!(found, Hierarchy::Unified("/sys/fs/cgroup/unified".into()));
+        assert_eq!(Hierarchy::find("1 2 0:3 / / rw - ext4 /dev/a rw"), None);
+    }
+
+    #[test]
+    fn version_2_says_weight_reservation_and_entitlement() {
+        let found = Hierarchy::find(UNIFIED).unwrap();
+        let file = |name: &str, text: u64| (format!("/sys/fs/cgroup/{name}"), text.to_string());
+        assert_eq!(
+            values(&found, Bytes::mib(128)),
+            [
+                file("berth-a/vm/cpu.weight", 250),
+                file("berth-a/vm/memory.min", 64 << 20),
+                file("berth-a/vm/memory.low", 128 << 20),
+            ]
+        );
+        let switches = found.switches(Path::new("/slice/berth-a"));
+        let shown: Vec<_> = switches.iter().map(|path| path.display().to_string()).collect();
+        assert_eq!(
+            shown,
+            ["", "slice/", "slice/berth-a/"]
+                .map(|part| format!("/sys/fs/cgroup/{part}cgroup.subtree_control"))
+        );
+    }
+
+    #[test]
+    fn version_1_says_shares_and_a_soft_limit_that_is_never_below_the_reservation() {
+        let hierarchy = Hierarchy::Separate { cpu: "/c".into(), memory: "/m".into(), pids: None };
+        let expected = [
+            ("/c/berth-a/vm/cpu.shares".to_owned(), "2560".to_owned()),
+            ("/m/berth-a/vm/memory.soft_limit_in_bytes".to_owned(), (64_u64 << 20).to_string()),
+        ];
+        assert_eq!(values(&hierarchy, Bytes::mib(1)), expected);
+        let around = hierarchy.around(Path::new("/berth-a"), &[claim(), claim()], &[]);
+        assert_eq!(around, [(PathBuf::from("/c/berth-a/cpu.shares"), "5120".to_owned())]);
+        assert!(hierarchy.switches(Path::new("/berth-a")).is_empty());
+    }
+
+    #[test]
+    fn each_version_says_the_bounds_in_its_own_words() {
+        let bounds = Bounds { memory: Bytes::mib(1), processors: 3, threads: 70 };
+        let check = |hierarchy: Hierarchy| {
+            let values = hierarchy.bounds(Path::new("/vm"), &bounds);
+            let shown = values.iter().map(|(file, text)| format!("{} {text}", file.display()));
+            shown.collect::<Vec<_>>()
+        };
+        assert_eq!(
+            check(Hierarchy::Unified("/u".into())),
+            ["/u/vm/cpu.max 300000 100000", "/u/vm/memory.max 1048576", "/u/vm/pids.max 70"]
+        );
+        let (cpu, memory) = (PathBuf::from("/c"), PathBuf::from("/m"));
+        assert_eq!(
+            check(Hierarchy::Separate { cpu, memory, pids: Some("/p".into()) }),
+            [
+                "/c/vm/cpu.cfs_quota_us 300000",
+                "/m/vm/memory.limit_in_bytes 1048576",
+                "/p/vm/pids.max 70",
+            ]
+        );
+    }
+
+    #[test]
+    fn one_tree_for_some_controllers_is_one_directory() {
+        let (cpu, memory, pids) = ("/c".into(), "/m".into(), Some("/c".into()));
+        let hierarchy = Hierarchy::Separate { cpu, memory, pids };
+        let directories = hierarchy.directories(Path::new("/a/b"));
+        assert_eq!(directories, ["/c/a/b", "/m/a/b"].map(PathBuf::from));
+    }
+}

@@ -1,0 +1,405 @@
+//! What a hypervisor process is confined to on its host: NUMA nodes, and a control group that weighs
+//! it against its neighbours and bounds what it can take of the host.
+//!
+//! | file | holds |
+//! |---|---|
+//! | `binding` | processors of NUMA nodes |
+//! | `groups` | control groups: made, removed, dealt out |
+//! | `hierarchy` | where groups are and what stands in them; pure |
+//! | `entitlement` | how short memory is shared; pure |
+//!
+//! Where groups work every container VM has one, for weights mean something only among groups. Where
+//! they do not, one that asks for shares is refused, and a memory reservation is what the scheduler
+//! reckons with and no more: nothing is allocated ahead.
+//!
+//! The bounds are for a hypervisor that its guest has taken over: a healthy one never comes near them, for a
+//! guest's own limits are kept inside it. Virtual CPUs are as many as were asked for, and need no bound; a
+//! process can have any number of threads.
+//!
+//! Promises: what was made for a process is written in its run directory first, so that the node that
+//! finds it ended can take it away.
+
+mod binding;
+mod entitlement;
+mod groups;
+mod hierarchy;
+
+pub use binding::Binding;
+pub use groups::{Groups, GroupsError, GroupsOptions};
+
+use crate::{LaunchError, LaunchPlan};
+use berth_metrics::IntGauge;
+use berth_model::{Bytes, Shares};
+use entitlement::Claim;
+use groups::Group;
+use hierarchy::Bounds;
+use rustix::thread::{CapabilitySet, CpuSet, UnshareFlags};
+use serde::{Deserialize, Serialize};
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+const FILE: &str = "confinement.json";
+const FORMAT: u16 = 1;
+/// Beyond what a hypervisor is reckoned to cost: its caches and buffers at their worst.
+const HEADROOM: Bytes = Bytes::mib(512);
+/// What a process is reckoned to cost that has a disk open for no machine.
+const DISK_DAEMON: Bytes = Bytes::mib(64);
+/// Of processors: for disks, network and monitor.
+const HELPERS: u64 = 2;
+/// Beside those of virtual CPUs. The pool that reads and writes disks has 64.
+const THREADS: u64 = 256;
+/// What the kernel calls a file system that lies in memory: tmpfs.
+const IN_MEMORY: i64 = 0x0102_1994;
+
+/// What confines the hypervisors of a host.
+#[derive(Clone, Debug)]
+pub struct Confiner {
+    /// Or why there are none.
+    groups: Result<Arc<Groups>, String>,
+    gauges: Option<Gauges>,
+}
+
+/// How many container VMs are confined how.
+#[derive(Clone, Debug)]
+pub struct Gauges {
+    pub bound: IntGauge,
+    pub grouped: IntGauge,
+}
+
+/// What is kept beside a process that is confined.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Record {
+    format: u16,
+    numa: Vec<u16>,
+    group: Option<GroupRecord>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct GroupRecord {
+    directories: Vec<PathBuf>,
+    claim: Claim,
+}
+
+/// What is to be given up when one process has ended.
+#[derive(Debug, Default)]
+pub struct Hold {
+    group: Option<Group>,
+    counted: Vec<IntGauge>,
+}
+
+/// What a process is put into before its program is loaded.
+#[derive(Debug, Default)]
+pub struct Entrance {
+    pub processors: Option<CpuSet>,
+    /// Writing `0` to each puts the writer into its group.
+    pub doors: Vec<File>,
+    /// Namespaces of its own.
+    pub apart: Option<UnshareFlags>,
+    /// In these, `/dev/null` is mounted here.
+    pub null_mount: Option<std::ffi::CString>,
+    /// The kernel gives it memory by small pages alone.
+    pub small_pages: bool,
+    /// The descriptor in which it only seems to punch holes, see [`super::clones::giving_back`].
+    pub pretended_holes: Option<std::os::fd::RawFd>,
+    /// What it keeps of the node's rights and can have at most; `None`: all of them.
+    pub rights: Option<CapabilitySet>,
+}
+
+impl Entrance {
+    /// Lets a process in that was started before; it is not held on processors by this. The kernel takes some
+    /// 10 ms for it, in which this thread does other things.
+    pub async fn admit(&self, pid: u32) -> io::Result<()> {
+        let doors = self.doors.iter().map(File::try_clone).collect::<io::Result<Vec<File>>>()?;
+        let admit = move || -> io::Result<()> {
+            for door in &doors {
+                rustix::io::write(door, pid.to_string().as_bytes())?;
+            }
+            Ok(())
+        };
+        let admitted = tokio::task::spawn_blocking(admit).await;
+        admitted.unwrap_or_else(|error| Err(io::Error::other(error)))
+    }
+}
+
+impl Confiner {
+    /// Groups as they can be had; a host without them is none that needs repair.
+    pub fn new(groups: Result<Arc<Groups>, GroupsError>, gauges: Option<Gauges>) -> Confiner {
+        let groups = groups.map_err(|error| berth_node_base::causes::with_causes(&error));
+        if let Err(reason) = &groups {
+            tracing::warn!(
+                reason,
+                "container VMs cannot be weighed against each other on this host; run the node as \
+                 root, or set `cgroup_parent` to a group that is delegated to it"
+            );
+        }
+        Confiner { groups, gauges }
+    }
+
+    /// For tools and tests that need none.
+    pub fn without_groups() -> Confiner {
+        Confiner { groups: Err("this process makes no control groups".to_owned()), gauges: None }
+    }
+
+    /// Whether container VMs are weighed against each other.
+    pub fn weighs(&self) -> bool {
+        self.groups.is_ok()
+    }
+
+    /// Leaves nothing behind where nothing runs; for a node that ends.
+    pub fn close(&self) {
+        if let Ok(groups) = &self.groups {
+            groups.close();
+        }
+    }
+
+    /// Makes what the process of `plan` is confined to; its hypervisor costs `overhead`.
+    pub async fn confine(
+        &self,
+        plan: &LaunchPlan,
+        overhead: Bytes,
+        binding: Option<&Binding>,
+    ) -> Result<(Entrance, Hold), LaunchError> {
+        let demand = &plan.spec.demand;
+        if demand.shares.any()
+            && let Err(reason) = &self.groups
+        {
+            return Err(LaunchError::NoShares { reason: reason.clone() });
+        }
+        if demand.shares.memory.is_some()
+            && self.groups.as_ref().is_ok_and(|groups| !groups.deals_memory())
+        {
+            let reason = "its kernel weighs memory only in control groups of version 2".to_owned();
+            return Err(LaunchError::NoShares { reason });
+        }
+        let numa = binding.map(Binding::numbers).unwrap_or_default();
+        let processors = binding.map(Binding::processors);
+        let mut entrance = Entrance { processors, ..Entrance::default() };
+        let mut hold = Hold::default();
+        let size = plan.memory + overhead;
+        let claim = Claim::new(size, demand.memory_reservation, demand.shares);
+        let (groups, plan) = (self.groups.clone().ok(), plan.clone());
+        let record = Record { format: FORMAT, numa, group: None };
+        let made = off_thread(move || make(&plan, record, groups, claim)).await?;
+        if let Some((group, doors)) = made {
+            entrance.doors = doors;
+            hold.group = Some(group);
+        }
+        self.count(&mut hold, binding.is_some());
+        Ok((entrance, hold))
+    }
+
+    /// Makes a group of this name, where there are groups, for a process that has a disk open for no machine.
+    pub async fn confine_disk_daemon(
+        &self,
+        name: String,
+        run_directory: &Path,
+    ) -> Result<(Entrance, Hold), LaunchError> {
+        let Ok(groups) = self.groups.clone() else { return Ok(Default::default()) };
+        let run_directory = run_directory.to_owned();
+        let made = off_thread(move || {
+            let record = Record { format: FORMAT, numa: Vec::new(), group: None };
+            let claim = Claim::new(DISK_DAEMON, Bytes::ZERO, Shares::default());
+            let memory = DISK_DAEMON + HEADROOM + unwritten();
+            let bounds = Bounds { memory, processors: HELPERS, threads: THREADS };
+            make_group(&groups, &name, &run_directory, record, claim, &bounds)
+        });
+        let (group, doors) = made.await?;
+        let hold = Hold { group: Some(group), counted: Vec::new() };
+        Ok((Entrance { doors, ..Entrance::default() }, hold))
+    }
+
+    /// Takes over what confines the process that an earlier node started as `name`.
+    pub async fn resume(&self, run_directory: &Path, name: &str) -> Hold {
+        let (groups, name) = (self.groups.clone().ok(), name.to_owned());
+        let path = run_directory.to_owned();
+        let found = tokio::task::spawn_blocking(move || {
+            let record = read(&path)?;
+            let bound = !record.numa.is_empty();
+            let group = record.group.map(|GroupRecord { directories, claim }| match groups {
+                Some(groups) => groups.resume(&name, claim, directories),
+                None => Group::of_another_node(&name, directories),
+            });
+            Some((bound, group))
+        });
+        let Some((bound, group)) = found.await.ok().flatten() else { return Hold::default() };
+        let mut hold = Hold { group, counted: Vec::new() };
+        self.count(&mut hold, bound);
+        hold
+    }
+
+    /// Weighs the process called `name` anew, and keeps that for the next node.
+    pub async fn weigh(&self, run_directory: &Path, name: &str, shares: Shares) {
+        let Ok(groups) = &self.groups else { return };
+        let (groups, path, name) = (groups.clone(), run_directory.to_owned(), name.to_owned());
+        let weigh = tokio::task::spawn_blocking(move || {
+            let Some(claim) = groups.weigh(&name, shares) else { return };
+            let Some(mut record) = read(&path) else { return };
+            record.group = record.group.map(|group| GroupRecord { claim, ..group });
+            if let Err(error) = keep(&path, &record) {
+                tracing::warn!(%error, "the next node weighs a container VM as before");
+            }
+        });
+        // As in `Hold::release`.
+        let _ = weigh.await;
+    }
+
+    fn count(&self, hold: &mut Hold, bound: bool) {
+        let Some(gauges) = &self.gauges else { return };
+        if bound {
+            hold.counted.push(gauges.bound.clone());
+        }
+        if hold.group.is_some() {
+            hold.counted.push(gauges.grouped.clone());
+        }
+        hold.counted.iter().for_each(IntGauge::inc);
+    }
+}
+
+impl Hold {
+    /// To be called when the process is gone.
+    pub async fn release(self) {
+        self.counted.iter().for_each(IntGauge::dec);
+        if let Some(group) = self.group {
+            // It panics nowhere, and a runtime that shuts down leaves it to the next node.
+            let _ = tokio::task::spawn_blocking(move || group.remove()).await;
+        }
+    }
+}
+
+/// The control group of the process of a run, in each tree; none if it has none.
+pub fn group_directories(run_directory: &Path) -> Vec<PathBuf> {
+    let group = read(run_directory).and_then(|record| record.group);
+    group.map(|group| group.directories).unwrap_or_default()
+}
+
+/// Removes what was made for a process that is gone.
+pub async fn forget(run_directory: &Path) {
+    let path = run_directory.to_owned();
+    let forget = tokio::task::spawn_blocking(move || {
+        if let Some(group) = read(&path).and_then(|record| record.group) {
+            groups::remove_all(&group.directories);
+        }
+    });
+    // As above.
+    let _ = forget.await;
+}
+
+fn make(
+    plan: &LaunchPlan,
+    record: Record,
+    groups: Option<Arc<Groups>>,
+    claim: Claim,
+) -> Result<Option<(Group, Vec<File>)>, LaunchError> {
+    let (name, run_directory) = (plan.name(), &plan.run_directory);
+    let Some(groups) = groups else {
+        if !record.numa.is_empty() {
+            keep(run_directory, &record)?;
+        }
+        return Ok(None);
+    };
+    let bounds = bounds(claim.size, plan);
+    make_group(&groups, &name, run_directory, record, claim, &bounds).map(Some)
+}
+
+fn make_group(
+    groups: &Arc<Groups>,
+    name: &str,
+    run_directory: &Path,
+    mut record: Record,
+    claim: Claim,
+    bounds: &Bounds,
+) -> Result<(Group, Vec<File>), LaunchError> {
+    let directories = groups.directories(name);
+    record.group = Some(GroupRecord { directories, claim });
+    keep(run_directory, &record)?;
+    let group = groups.make(name, claim, bounds).map_err(LaunchError::Group)?;
+    match group.doors() {
+        Ok(doors) => Ok((group, doors)),
+        Err(error) => {
+            group.remove();
+            Err(LaunchError::Group(error))
+        }
+    }
+}
+
+/// For a hypervisor that is reckoned to take `size`.
+fn bounds(size: Bytes, plan: &LaunchPlan) -> Bounds {
+    let volumes = plan.volumes.iter().filter(|disk| disk.writes);
+    let volumes = volumes.map(|disk| (&disk.directory, disk.volume.size));
+    let written = volumes.chain([(&plan.datastore, plan.delta_size)]);
+    // Whoever writes files that lie in memory is charged for them as long as they stay.
+    let in_memory = written.filter(|(directory, _)| {
+        rustix::fs::statfs(*directory).is_ok_and(|found| found.f_type == IN_MEMORY)
+    });
+    let disks: Bytes = in_memory.map(|(_, size)| size).sum();
+    Bounds {
+        // Tables of pages are in it, which grow with the guest.
+        memory: size + Bytes(size.0 / 32) + HEADROOM + unwritten() + disks,
+        processors: plan.vcpus + HELPERS,
+        threads: plan.vcpus + THREADS,
+    }
+}
+
+/// How much of all files the kernel lets wait to be written. It is charged to whoever writes, and cannot be
+/// had back at once: a group with less room for it could be out of memory by writing fast.
+fn unwritten() -> Bytes {
+    let setting = |name| {
+        let text = fs::read_to_string(Path::new("/proc/sys/vm").join(name)).ok()?;
+        text.trim().parse::<u64>().ok().filter(|value| *value > 0)
+    };
+    let host = rustix::system::sysinfo();
+    let total = host.totalram.saturating_mul(host.mem_unit.into());
+    let ratio = setting("dirty_ratio").unwrap_or(20).min(100);
+    Bytes(setting("dirty_bytes").unwrap_or(total / 100 * ratio))
+}
+
+fn keep(run_directory: &Path, record: &Record) -> Result<(), LaunchError> {
+    let path = run_directory.join(FILE);
+    let making = path.with_extension("making");
+    let bytes = serde_json::to_vec(record).map_err(io::Error::from);
+    let written = bytes.and_then(|bytes| fs::write(&making, bytes));
+    written.and_then(|()| fs::rename(&making, &path)).map_err(LaunchError::io("write", &path))
+}
+
+/// `None` if the process was not confined.
+fn read(run_directory: &Path) -> Option<Record> {
+    let path = run_directory.join(FILE);
+    let bytes = match fs::read(&path) {
+        Ok(bytes) => bytes,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return None,
+        Err(error) => {
+            tracing::warn!(path = %path.display(), %error, "cannot read what confines a container VM");
+            return None;
+        }
+    };
+    match serde_json::from_slice::<Record>(&bytes) {
+        Ok(record) if record.format == FORMAT => Some(record),
+        Ok(Record { format, .. }) => {
+            tracing::warn!(path = %path.display(), format, "written by another release of berth");
+            None
+        }
+        Err(error) => {
+            tracing::warn!(path = %path.display(), %error, "cannot read what confines a container VM");
+            None
+        }
+    }
+}
+
+async fn off_thread<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, LaunchError> + Send + 'static,
+) -> Result<T, LaunchError> {
+    match tokio::task::spawn_blocking(work).await {
+        Ok(done) => done,
+        Err(error) => {
+            let source = io::Error::other(error);
+            Err(LaunchError::Io { what: "confine", path: PathBuf::new(), source })
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

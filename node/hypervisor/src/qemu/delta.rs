@@ -1,0 +1,382 @@
+//! Delta disks: the writable layer of a container VM.
+//!
+//! ```text
+//! <datastore>/blanks/ext4-<bytes>.qcow2      an empty file system, made once a size
+//! <datastore>/blanks/delta-<bytes>.qcow2     an empty disk over it, made once a size
+//! <datastore>/containers/<id>/delta.qcow2    a copy of that
+//! ```
+//! The copy is some 200 KiB, so making a delta runs no program. It names its backing file relative to
+//! itself, so a datastore may be mounted anywhere.
+//!
+//! Promises: files appear whole or not at all, also on a datastore that other hosts use at the same
+//! time; a delta that is there is never touched.
+//! Does not: delete what is done.
+
+use super::program;
+use crate::LaunchError;
+use berth_model::Bytes;
+use std::path::{Path, PathBuf};
+use std::process::id as process_id;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+/// Programs that make blanks.
+#[derive(Clone, Debug)]
+pub struct Makers {
+    pub image_tool: PathBuf,
+    pub format_tool: PathBuf,
+    /// A local directory, where file systems for NFS datastores are formatted. Before version 4.2, NFS reads
+    /// and writes every hole of a sparse file.
+    pub scratch: PathBuf,
+}
+
+/// What is formatted in [`Makers::scratch`] is named after this.
+const SCRATCH: &str = "scratch.raw";
+
+impl Makers {
+    /// Removes what an earlier node was formatting when it died.
+    pub fn sweep(&self) {
+        // It only takes space.
+        let _ = remove_begun(&self.scratch.join(SCRATCH));
+    }
+}
+
+/// Distinguishes temporary files of one process; those of others by process and boot.
+static UNIQUE: AtomicU64 = AtomicU64::new(0);
+
+/// Makes `delta` unless it is there.
+pub async fn make(
+    makers: &Makers,
+    datastore: &Path,
+    delta: &Path,
+    size: Bytes,
+) -> Result<(), LaunchError> {
+    if exists(delta).await? {
+        return Ok(());
+    }
+    let blanks = datastore.join("blanks");
+    tokio::fs::create_dir_all(&blanks).await.map_err(LaunchError::io("make directory", &blanks))?;
+    let template = blanks.join(format!("delta-{}.qcow2", size.0));
+    if !exists(&template).await? {
+        make_template(makers, &blanks, &template, size).await?;
+    }
+    copy(template, delta).await
+}
+
+/// What deltas of this size stand on.
+pub fn blank(datastore: &Path, size: Bytes) -> PathBuf {
+    datastore.join("blanks").join(file_system(size))
+}
+
+fn file_system(size: Bytes) -> String {
+    format!("ext4-{}.qcow2", size.0)
+}
+
+async fn make_template(
+    makers: &Makers,
+    blanks: &Path,
+    template: &Path,
+    size: Bytes,
+) -> Result<(), LaunchError> {
+    let file_system = file_system(size);
+    let path = blanks.join(&file_system);
+    if !exists(&path).await? {
+        make_file_system(makers, &path, size, "delta").await?;
+    }
+    let making = Making::beside(template);
+    // The backing file's name is kept as given and read relative to each delta. Its size and format
+    // are given too, so that nobody has to open it from here, where that name leads nowhere.
+    let backing = format!("../../blanks/{file_system}");
+    let bytes = size.0.to_string();
+    let words = ["create", "-q", "-u", "-f", "qcow2", "-F", "qcow2", "-b", backing.as_str()];
+    let mut words: Vec<&std::ffi::OsStr> = words.iter().map(std::ffi::OsStr::new).collect();
+    words.push(making.path.as_os_str());
+    words.push(std::ffi::OsStr::new(&bytes));
+    program::output(&makers.image_tool, "qemu-utils", words)
+        .await
+        .map_err(|error| full(error, &making.path))?;
+    let target = template.to_owned();
+    off_thread(template, move || making.done(&target)).await
+}
+
+/// An empty file system as a disk of its own.
+pub async fn make_file_system(
+    makers: &Makers,
+    path: &Path,
+    size: Bytes,
+    label: &str,
+) -> Result<(), LaunchError> {
+    let made = format(makers, path, size, label).await;
+    tidy(path, made).await
+}
+
+/// Once a disk is there, takes away whatever else was begun of it. Who began it died, or is late, and then finds
+/// here that somebody was quicker.
+pub async fn tidy(path: &Path, made: Result<(), LaunchError>) -> Result<(), LaunchError> {
+    if !exists(path).await? {
+        return made;
+    }
+    let target = path.to_owned();
+    let tidy = move || {
+        if let Err(error) = remove_begun(&target) {
+            tracing::warn!(disk = %target.display(), %error, "something half made may be left");
+        }
+        Ok(())
+    };
+    off_thread(path, tidy).await
+}
+
+fn remove_begun(disk: &Path) -> std::io::Result<()> {
+    let begun = [Making::prefix(disk), Making::prefix(&disk.with_extension("raw"))];
+    for entry in disk.parent().map(std::fs::read_dir).transpose()?.into_iter().flatten() {
+        let entry = entry?;
+        let name = entry.file_name().to_string_lossy().into_owned();
+        if begun.iter().any(|begun| name.starts_with(begun)) {
+            match std::fs::remove_file(entry.path()) {
+                Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(error),
+                Ok(()) | Err(_) => {}
+            }
+        }
+    }
+    Ok(())
+}
+
+async fn format(makers: &Makers, path: &Path, size: Bytes, label: &str) -> Result<(), LaunchError> {
+    let (target, scratch) = (path.with_extension("raw"), makers.scratch.join(SCRATCH));
+    let create = move || {
+        let is_remote = target.parent().is_some_and(super::nfs::holds);
+        let raw = Making::beside(if is_remote { &scratch } else { &target });
+        let file = std::fs::File::create(&raw.path).and_then(|file| file.set_len(size.0));
+        file.map_err(LaunchError::io("make", &raw.path))?;
+        Ok(raw)
+    };
+    let raw = off_thread(path, create).await?;
+    // Small ones would get blocks of 1 KiB, and grow badly. Tables are initialised now, else each guest's kernel
+    // would do it in the background. Nothing is reserved for root, who is everybody in a container.
+    let words = [
+        "-q",
+        "-F",
+        "-b",
+        "4096",
+        "-m",
+        "0",
+        "-E",
+        "lazy_itable_init=0,lazy_journal_init=0,root_owner=0:0",
+        "-L",
+        label,
+    ];
+    let mut words: Vec<&std::ffi::OsStr> = words.iter().map(std::ffi::OsStr::new).collect();
+    words.push(raw.path.as_os_str());
+    program::output(&makers.format_tool, "e2fsprogs", words)
+        .await
+        .map_err(|error| full(error, &raw.path))?;
+    // Programs such as `initdb` refuse a volume that is not empty. `e2fsck` makes the directory when it needs it.
+    let beside = makers.format_tool.with_file_name("debugfs");
+    let debugfs = if beside.is_file() { &beside } else { Path::new("debugfs") };
+    let words = ["-w".as_ref(), "-R".as_ref(), "rmdir lost+found".as_ref(), raw.path.as_os_str()];
+    program::output(debugfs, "e2fsprogs", words).await?;
+    // It exits with 0 whatever happened.
+    let words = ["-R".as_ref(), "ls".as_ref(), raw.path.as_os_str()];
+    let listing = program::output(debugfs, "e2fsprogs", words).await?;
+    let listing = String::from_utf8_lossy(&listing);
+    if listing.contains("lost+found") || !listing.contains("..") {
+        let last_words = format!("it left a new file system with: {}", listing.trim());
+        return Err(LaunchError::ProgramFailed { program: "debugfs".to_owned(), last_words });
+    }
+    from_raw(&makers.image_tool, &raw.path, path).await
+}
+
+/// A disk with what is in a file.
+pub async fn from_raw(image_tool: &Path, raw: &Path, path: &Path) -> Result<(), LaunchError> {
+    let making = Making::beside(path);
+    let mut words: Vec<&std::ffi::OsStr> =
+        ["convert", "-q", "-f", "raw", "-O", "qcow2"].iter().map(std::ffi::OsStr::new).collect();
+    words.push(raw.as_os_str());
+    words.push(making.path.as_os_str());
+    program::output(image_tool, "qemu-utils", words)
+        .await
+        .map_err(|error| full(error, &making.path))?;
+    let target = path.to_owned();
+    off_thread(path, move || making.done(&target)).await
+}
+
+/// A program tells of a full disk only in words.
+pub fn full(error: LaunchError, path: &Path) -> LaunchError {
+    if let LaunchError::ProgramFailed { last_words, .. } = &error
+        && (last_words.contains("No space left") || last_words.contains("Disk quota"))
+    {
+        return LaunchError::DatastoreFull(path.to_owned());
+    }
+    error
+}
+
+/// Makes a disk of a blank.
+pub async fn copy(blank: PathBuf, disk: &Path) -> Result<(), LaunchError> {
+    let target = disk.to_owned();
+    let copy = move || {
+        let making = Making::beside(&target);
+        std::fs::copy(&blank, &making.path).map_err(LaunchError::io("make", &making.path))?;
+        making.done(&target)
+    };
+    off_thread(disk, copy).await
+}
+
+/// For what reads and writes a datastore to make `path`: the thread of the actors must not wait for it.
+pub async fn off_thread<T: Send + 'static>(
+    path: &Path,
+    work: impl FnOnce() -> Result<T, LaunchError> + Send + 'static,
+) -> Result<T, LaunchError> {
+    let done = tokio::task::spawn_blocking(work).await;
+    done.unwrap_or_else(|error| Err(LaunchError::io("make", path)(std::io::Error::other(error))))
+}
+
+/// An empty file does not count: a power loss may leave one of a file that was being made.
+pub async fn exists(path: &Path) -> Result<bool, LaunchError> {
+    let file = path.to_owned();
+    off_thread(path, move || is_there(&file)).await
+}
+
+fn is_there(path: &Path) -> Result<bool, LaunchError> {
+    match std::fs::metadata(path) {
+        Ok(metadata) => Ok(metadata.len() > 0),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(false),
+        Err(error) => Err(LaunchError::io("look at", path)(error)),
+    }
+}
+
+/// A file under a name that nobody else uses; removed unless it is done.
+struct Making {
+    path: PathBuf,
+}
+
+impl Making {
+    fn beside(target: &Path) -> Making {
+        let number = UNIQUE.fetch_add(1, Ordering::Relaxed);
+        let boot = super::process::boot_id().unwrap_or_default();
+        let boot = boot.get(..8).unwrap_or("no-boot");
+        let name = format!("{}{boot}.{}.{number}", Making::prefix(target), process_id());
+        Making { path: target.with_file_name(name) }
+    }
+
+    /// Of the names of all that are made for this target.
+    fn prefix(target: &Path) -> String {
+        let name = target.file_name().map(|name| name.to_string_lossy()).unwrap_or_default();
+        format!(".{name}.")
+    }
+
+    /// Gives it its name, once its bytes are on the disk. If somebody was quicker, theirs stays: disks may stand
+    /// on it by now, and another file system is no substitute.
+    fn done(self, target: &Path) -> Result<(), LaunchError> {
+        let file = std::fs::File::open(&self.path).map_err(LaunchError::io("open", &self.path))?;
+        file.sync_data().map_err(LaunchError::io("write", &self.path))?;
+        let named = match std::fs::hard_link(&self.path, target) {
+            Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => {
+                if is_there(target)? {
+                    return Ok(());
+                }
+                std::fs::rename(&self.path, target)
+            }
+            outcome => outcome,
+        };
+        named.map_err(LaunchError::io("name", target))
+    }
+}
+
+impl Drop for Making {
+    fn drop(&mut self) {
+        // What is done has another name, and is gone under this one where it took the place of an empty file.
+        let _ = std::fs::remove_file(&self.path);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn makers() -> Makers {
+        Makers {
+            image_tool: "qemu-img".into(),
+            format_tool: "mkfs.ext4".into(),
+            scratch: PathBuf::new(),
+        }
+    }
+
+    async fn check(root: &Path, container: &str) -> PathBuf {
+        let directory = root.join("containers").join(container);
+        std::fs::create_dir_all(&directory).unwrap();
+        let delta = directory.join("delta.qcow2");
+        make(&makers(), root, &delta, Bytes::mib(256)).await.unwrap();
+        delta
+    }
+
+    #[test]
+    fn what_others_made_meanwhile_is_not_replaced() {
+        let directory = tempfile::tempdir().unwrap();
+        let target = directory.path().join("blank");
+        let made = |text: &str| {
+            let making = Making::beside(&target);
+            std::fs::write(&making.path, text).unwrap();
+            making
+        };
+        std::fs::write(&target, "").unwrap();
+        let (first, second) = (made("first"), made("second"));
+        for making in [first, second] {
+            making.done(&target).unwrap();
+            assert_eq!(std::fs::read_to_string(&target).unwrap(), "first");
+        }
+        assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 1);
+    }
+
+    #[tokio::test]
+    async fn a_delta_is_a_small_disk_over_an_empty_file_system() {
+        let root = tempfile::tempdir().unwrap();
+        let delta = check(root.path(), "a").await;
+        assert!(std::fs::metadata(&delta).unwrap().len() < 1 << 20);
+        let info = program::output(
+            Path::new("qemu-img"),
+            "qemu-utils",
+            [
+                "info".as_ref(),
+                "--output=json".as_ref(),
+                "--backing-chain".as_ref(),
+                delta.as_os_str(),
+            ],
+        );
+        let info: serde_json::Value = serde_json::from_slice(&info.await.unwrap()).unwrap();
+        assert_eq!(info[0]["virtual-size"], 256 << 20);
+        let below = Path::new(info[1]["filename"].as_str().unwrap()).canonicalize().unwrap();
+        assert_eq!(below, blank(root.path(), Bytes::mib(256)).canonicalize().unwrap());
+        assert_eq!(info[1]["backing-filename"], serde_json::Value::Null);
+
+        let beside: Vec<_> = std::fs::read_dir(root.path().join("blanks")).unwrap().collect();
+        assert_eq!(beside.len(), 2, "nothing half made is left: {beside:?}");
+    }
+
+    #[tokio::test]
+    async fn a_delta_that_is_there_is_left_alone() {
+        let root = tempfile::tempdir().unwrap();
+        let delta = check(root.path(), "a").await;
+        std::fs::write(&delta, b"written by a guest").unwrap();
+        check(root.path(), "a").await;
+        assert_eq!(std::fs::read(&delta).unwrap(), b"written by a guest");
+    }
+
+    #[tokio::test]
+    async fn many_at_once_agree_on_one_blank() {
+        let root = tempfile::tempdir().unwrap();
+        let (a, b, c) =
+            tokio::join!(check(root.path(), "a"), check(root.path(), "b"), check(root.path(), "c"));
+        for delta in [a, b, c] {
+            assert!(delta.exists());
+        }
+    }
+
+    #[test]
+    fn a_full_disk_is_called_one() {
+        let error = LaunchError::ProgramFailed {
+            program: "qemu-img".to_owned(),
+            last_words: "error writing: No space left on device".to_owned(),
+        };
+        let text = full(error, Path::new("/d/blanks/x")).to_string();
+        assert!(text.starts_with("datastore is full: no space left for /d/blanks/x"), "{text}");
+    }
+}

@@ -1,0 +1,77 @@
+//! Disks of volumes that are written past the host's page cache, where their datastore can do that.
+//!
+//! Else a host that was cut off from a shared datastore could write old pages back after another host got the
+//! disk, and what a guest keeps in its own cache would lie in memory twice. Disks that are only read stay in the
+//! cache, which all readers of a host share.
+//!
+//! Promises: a file for QEMU is open in the way that QEMU is told to use it, for newer ones take no other.
+
+use crate::{LaunchError, VolumeDisk};
+use berth_model::VolumeId;
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
+use std::path::Path;
+
+/// The largest that QEMU knows. What is read past the cache goes to memory that lies as sectors do.
+#[repr(align(4096))]
+struct Sector([u8; 4096]);
+
+/// Those of these volumes that a machine is to write past the cache.
+pub async fn of(disks: &[VolumeDisk]) -> Result<BTreeSet<VolumeId>, LaunchError> {
+    let mut direct = BTreeSet::new();
+    for disk in disks {
+        if open(&disk.path(), disk.writes).await?.1 {
+            direct.insert(disk.volume.id);
+        }
+    }
+    Ok(direct)
+}
+
+/// Opens a disk, and tells whether that is past the cache.
+pub async fn open(path: &Path, writes: bool) -> Result<(File, bool), LaunchError> {
+    let disk = path.to_owned();
+    let opened = tokio::task::spawn_blocking(move || open_now(&disk, writes)).await;
+    let opened = opened.unwrap_or_else(|panic| Err(io::Error::other(panic)));
+    opened.map_err(LaunchError::io("open", path))
+}
+
+fn open_now(path: &Path, writes: bool) -> io::Result<(File, bool)> {
+    let mut options = File::options();
+    options.read(true).write(writes);
+    // Some file systems say only when they are asked to read that they cannot.
+    if writes
+        && let Ok(file) = options.clone().custom_flags(libc::O_DIRECT).open(path)
+        && file.read_at(&mut Sector([0; 4096]).0, 0).is_ok()
+    {
+        return Ok((file, true));
+    }
+    Ok((options.open(path)?, false))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use rustix::fs::{OFlags, fcntl_getfl};
+
+    async fn check(path: &Path, writes: bool) -> bool {
+        let (file, direct) = open(path, writes).await.unwrap();
+        assert_eq!(fcntl_getfl(&file).unwrap().contains(OFlags::DIRECT), direct);
+        direct
+    }
+
+    #[tokio::test]
+    async fn a_disk_that_is_only_read_stays_in_the_cache() {
+        let disk = tempfile::NamedTempFile::new().unwrap();
+        let can = File::options().read(true).custom_flags(libc::O_DIRECT).open(disk.path()).is_ok();
+        assert_eq!(check(disk.path(), true).await, can);
+        assert!(!check(disk.path(), false).await);
+    }
+
+    #[tokio::test]
+    async fn a_datastore_that_cannot_do_it_serves_all_the_same() {
+        // Nothing that the kernel makes up can do it.
+        assert!(!check(Path::new("/proc/self/comm"), true).await);
+    }
+}

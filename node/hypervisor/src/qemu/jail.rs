@@ -1,0 +1,375 @@
+//! What a hypervisor process can reach once it runs a guest: what it was given open, and the network.
+//!
+//! ```text
+//! <run>/jail/              its root directory, the same for all, written by the node alone
+//!     dev/null             QEMU finds out with it which kind of file lock there is
+//!     etc/resolv.conf      the user-mode network forwards names to whom it says
+//!     nics/                sockets between machines and the host's switch, see [`super::cable`]
+//! ```
+//! Before its guest runs, QEMU takes this for its root, becomes a user whom nobody else is, and gives up every
+//! right and most system calls, starting programs among them. Files that it needs later are handed to it
+//! open. So a guest that breaks out into its hypervisor finds its own disks and log, no process that it could
+//! signal, and no file that it could open. Mounts, names and queues of the host are not even in its sight, nor is
+//! the network where its guest has none, or is on networks of the switch alone. Process numbers are the host's: it
+//! can find out which there are, and that is all.
+//!
+//! Only root can change root directory and user: a node that is not root runs hypervisors as itself, with no
+//! more than the forbidden system calls between them and its files, and says so. A node that is root and cannot set
+//! up all of this does not start, unless `allow_unconfined` is set.
+
+use super::cable::Cables;
+use super::command_line::{Uplink, UserNetwork, doubled_commas};
+use super::confinement::Entrance;
+use berth_node_base::nic;
+use rustix::fs::{CWD, FileType, Mode, makedev, mknodat};
+use rustix::mount::{MountPropagationFlags, mount_bind, mount_change};
+use rustix::thread::{CapabilitySet, UnshareFlags, capabilities, unshare_unsafe};
+use std::ffi::{CStr, CString, OsString};
+use std::fs;
+use std::io;
+use std::os::unix::ffi::OsStrExt as _;
+use std::path::{Path, PathBuf};
+
+/// Users of hypervisors are drawn from here; nobody hands out numbers as high.
+const FIRST_USER: u32 = 0x7000_0000;
+const USERS: u32 = 0x0800_0000;
+/// The group of all of them, see [`super::nfs`].
+pub const GROUP: u32 = FIRST_USER;
+const RESOLVER: &str = "etc/resolv.conf";
+/// What every hypervisor has for itself: mounts, queues and shared memory, the host's name.
+const APART: UnshareFlags =
+    UnshareFlags::NEWNS.union(UnshareFlags::NEWIPC).union(UnshareFlags::NEWUTS);
+
+#[derive(Clone, Debug)]
+pub struct Jail {
+    /// `None`: the node's own, and the node's own user.
+    root: Option<PathBuf>,
+    /// Whether there are namespaces for it.
+    parts: bool,
+    /// Its `dev/null`, where that has to be a mount: systemd mounts `/run` with `nodev`.
+    null_mount: Option<CString>,
+    words: Words,
+    pub cables: Cables,
+}
+
+/// How QEMU is told of a root directory and a user, which changed twice.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Words {
+    /// `-chroot`, `-runas`.
+    Old,
+    /// From 8.1 on: `-run-with chroot=`, `-runas`.
+    Mixed,
+    /// From 9.1 on: `-run-with chroot=,user=`.
+    New,
+}
+
+impl Words {
+    /// By QEMU's version, such as `7.2.22`; the newest for one that cannot be read.
+    fn of(version: &str) -> Words {
+        let mut numbers = version.split('.').map_while(|number| number.parse::<u32>().ok());
+        match (numbers.next(), numbers.next()) {
+            (Some(major), Some(minor)) if (major, minor) < (8, 1) => Words::Old,
+            (Some(major), Some(minor)) if (major, minor) < (9, 1) => Words::Mixed,
+            _ => Words::New,
+        }
+    }
+}
+
+impl Jail {
+    /// Beside the run directories of container VMs, for the QEMU of this version. `taps`: see
+    /// [`Cables::taps`].
+    pub fn build(
+        run_directory: &Path,
+        version: &str,
+        taps: bool,
+        allow_unconfined: bool,
+    ) -> io::Result<Jail> {
+        let built = build(run_directory);
+        let null_mount = built.as_ref().ok().and_then(|(_, null_mount)| null_mount.clone());
+        let (root, parted) = match built.map(|(root, _)| (root, try_parting(null_mount.clone()))) {
+            Ok((_, Err(error))) if null_mount.is_some() => (None, Err(error)),
+            Ok((root, parted)) => (Some(root), parted),
+            Err(error) => (None, Err(error)),
+        };
+        let parts = parted.is_ok();
+        match parted {
+            Ok(()) => {}
+            Err(error) if is_root() && !allow_unconfined => return Err(error),
+            Err(error) => tracing::warn!(%error, "QEMU is not fully confined; see `berth doctor`"),
+        }
+        let directory = nic::cables(run_directory);
+        // Nobody reads there which machines there are: who knows no other's word cannot write to its cable.
+        let made = fs::create_dir_all(&directory).and_then(|()| readable(&directory, 0o711));
+        if let Err(error) = made {
+            let directory = directory.display();
+            tracing::warn!(%directory, %error, "container VMs cannot be attached to networks");
+        }
+        let cables = Cables { directory, jailed: root.is_some(), taps };
+        Ok(Jail { root, parts, null_mount, words: Words::of(version), cables })
+    }
+
+    /// What a process that is to [`Jail::enter`] needs before its program is loaded.
+    pub fn entrance(&self, user_network: UserNetwork, uplink: Uplink, rest: Entrance) -> Entrance {
+        let apart = self.apart(user_network, uplink);
+        Entrance { apart, null_mount: self.null_mount.clone(), ..rest }
+    }
+
+    /// Namespaces that a hypervisor is to have of its own; that of the network only if it sends no packet of its
+    /// guest itself.
+    pub fn apart(&self, user_network: UserNetwork, uplink: Uplink) -> Option<UnshareFlags> {
+        let closed = match (uplink, user_network) {
+            (Uplink::User, UserNetwork::Open) => false,
+            (Uplink::User, UserNetwork::Restricted) | (Uplink::None | Uplink::Switch, _) => true,
+        };
+        self.parts.then(|| if closed { APART.union(UnshareFlags::NEWNET) } else { APART })
+    }
+
+    /// Brings the names of resolvers up to date.
+    pub fn refresh(&self) -> io::Result<()> {
+        let Some(root) = &self.root else { return Ok(()) };
+        let path = root.join(RESOLVER);
+        let now = fs::read(Path::new("/").join(RESOLVER)).unwrap_or_default();
+        if fs::read(&path).is_ok_and(|before| before == now) {
+            return Ok(());
+        }
+        let making = path.with_extension(berth_node_base::randomness::word());
+        fs::write(&making, now)?;
+        readable(&making, 0o644)?;
+        fs::rename(&making, &path)
+    }
+
+    /// Tells QEMU to enter it, as a user of its own.
+    pub fn enter(&self, words: &mut Vec<OsString>) {
+        let sandbox = "on,obsolete=deny,spawn=deny,resourcecontrol=deny";
+        words.push("-sandbox".into());
+        let Some(root) = &self.root else {
+            return words.push(format!("{sandbox},elevateprivileges=deny").into());
+        };
+        let user = FIRST_USER + rand::random::<u32>() % USERS;
+        words.push(sandbox.into());
+        let user = format!("{user}:{GROUP}");
+        match self.words {
+            Words::Old => {
+                words.extend(["-chroot".into(), root.into(), "-runas".into(), user.into()]);
+            }
+            Words::Mixed => {
+                words.extend(["-run-with".into(), entering(root), "-runas".into(), user.into()]);
+            }
+            Words::New => {
+                let mut both = entering(root);
+                both.push(format!(",user={user}"));
+                words.extend(["-run-with".into(), both]);
+            }
+        }
+    }
+}
+
+/// Whether this host can confine QEMU in full; the error says why not.
+pub fn check(run_directory: &Path) -> io::Result<()> {
+    build(run_directory).and_then(|(_, null_mount)| try_parting(null_mount))
+}
+
+/// Gives the calling thread namespaces of its own, and there mounts `/dev/null` on `null_mount`. Neither
+/// allocates nor locks.
+pub fn part(namespaces: UnshareFlags, null_mount: Option<&CStr>) -> rustix::io::Result<()> {
+    // SAFETY: open files stay shared.
+    #[expect(unsafe_code, reason = "other flags than ours would part threads from their files")]
+    unsafe {
+        unshare_unsafe(namespaces)?;
+    }
+    // What the host unmounts is unmounted there too, and nothing comes back.
+    mount_change(c"/", MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC)?;
+    null_mount.map_or(Ok(()), |target| mount_bind(c"/dev/null", target))
+}
+
+/// On a thread that ends with it.
+fn try_parting(null_mount: Option<CString>) -> io::Result<()> {
+    let all = APART.union(UnshareFlags::NEWNET);
+    let tried = std::thread::spawn(move || part(all, null_mount.as_deref())).join();
+    tried.unwrap_or(Err(rustix::io::Errno::IO)).map_err(|error| {
+        io::Error::other(format!("cannot make namespaces, which needs CAP_SYS_ADMIN: {error}"))
+    })
+}
+
+/// Root of the machine, and not just of a user namespace.
+fn is_root() -> bool {
+    let map = fs::read_to_string("/proc/self/uid_map").unwrap_or_else(|_| "0 0".to_owned());
+    rustix::process::geteuid().is_root() && map.split_whitespace().take(2).eq(["0", "0"])
+}
+
+fn entering(root: &Path) -> OsString {
+    let mut word = OsString::from("chroot=");
+    word.push(doubled_commas(root));
+    word
+}
+
+/// Makes the root directory. Also returns its `dev/null`, if that is no working device.
+fn build(run_directory: &Path) -> io::Result<(PathBuf, Option<CString>)> {
+    if !rustix::process::geteuid().is_root() {
+        return Err(io::Error::other("the node is not root"));
+    }
+    let users = fs::read_to_string("/proc/self/uid_map")?;
+    if !has_users(&users) {
+        return Err(io::Error::other("this user namespace lacks users to run them as"));
+    }
+    let needed = CapabilitySet::SYS_CHROOT | CapabilitySet::SETUID | CapabilitySet::SETGID;
+    if !capabilities(None)?.effective.contains(needed) {
+        return Err(io::Error::other("the node lacks CAP_SYS_CHROOT, CAP_SETUID or CAP_SETGID"));
+    }
+    let root = run_directory.join("jail");
+    let failed = |error| io::Error::other(format!("cannot make {}: {error}", root.display()));
+    for directory in ["", "dev", "etc"].map(|name| root.join(name)) {
+        fs::create_dir_all(&directory)
+            .and_then(|()| readable(&directory, 0o755))
+            .map_err(failed)?;
+    }
+    let null = root.join("dev/null");
+    let make = |kind| mknodat(CWD, &null, kind, Mode::from_raw_mode(0o600), makedev(1, 3));
+    match make(FileType::CharacterDevice).or_else(|_| make(FileType::RegularFile)) {
+        Ok(()) | Err(rustix::io::Errno::EXIST) => {}
+        Err(error) => return Err(failed(error.into())),
+    }
+    let opened = fs::File::options().write(true).open(&null).and_then(|file| file.metadata());
+    if opened.is_ok_and(|metadata| !metadata.is_file()) {
+        readable(&null, 0o666).map_err(failed)?;
+        return Ok((root, None));
+    }
+    Ok((root, Some(CString::new(null.as_os_str().as_bytes())?)))
+}
+
+/// Whatever the node's umask took away.
+fn readable(path: &Path, mode: u32) -> io::Result<()> {
+    Ok(rustix::fs::chmod(path, Mode::from_raw_mode(mode))?)
+}
+
+/// Whether the users that hypervisors run as exist, by a process's map of users.
+fn has_users(map: &str) -> bool {
+    map.lines().any(|line| {
+        let mut numbers = line.split_whitespace().map(|number| number.parse::<u64>().unwrap_or(0));
+        let (first, _outside, count) = (numbers.next(), numbers.next(), numbers.next());
+        let (Some(first), Some(count)) = (first, count) else { return false };
+        first <= FIRST_USER.into() && first + count >= u64::from(FIRST_USER + USERS)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn jail(root: Option<&str>, words: Words) -> Jail {
+        let (root, cables) = (root.map(PathBuf::from), Cables::default());
+        Jail { root, parts: true, null_mount: None, words, cables }
+    }
+
+    /// On a thread with mounts and capabilities of its own. The directory is a tmpfs as systemd's `/run`.
+    fn in_run_without_devices(test: impl FnOnce(&Path) + Send) {
+        assert!(is_root(), "this test needs root");
+        let directory = tempfile::tempdir().unwrap();
+        let run = || {
+            part(UnshareFlags::NEWNS, None).unwrap();
+            let flags = rustix::mount::MountFlags::NODEV;
+            rustix::mount::mount("tmpfs", directory.path(), "tmpfs", flags, None).unwrap();
+            test(directory.path());
+        };
+        std::thread::scope(|scope| scope.spawn(run).join()).unwrap();
+    }
+
+    #[test]
+    fn qemu_is_jailed_on_a_file_system_without_devices() {
+        use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
+        let test = async |run: &Path| {
+            let program = Path::new("qemu-system-x86_64");
+            let version = super::super::version(program).await.unwrap();
+            let jail = Jail::build(run, &version, false, false).unwrap();
+            let entrance = jail.entrance(UserNetwork::Open, Uplink::None, Entrance::default());
+            let words = |listeners: super::super::command_line::Listeners| {
+                let monitor = format!("socket,id=m,fd={},server=on,wait=off", listeners.monitor);
+                let words = format!("-M none -display none -chardev {monitor} -qmp chardev:m");
+                let mut words: Vec<OsString> = words.split(' ').map(OsString::from).collect();
+                jail.enter(&mut words);
+                words
+            };
+            let timeout = std::time::Duration::from_secs(60);
+            let started = super::super::start(program, run, timeout, entrance, vec![], words);
+            let (process, _monitor) = started.await.unwrap();
+            let about = |name| fs::metadata(format!("/proc/{}/{name}", process.pid()));
+            let (own, null, outside) = (about(""), about("root/dev/null"), about("root/usr"));
+            process.end().await;
+            let own = own.unwrap();
+            assert!(own.uid() >= FIRST_USER && own.gid() == GROUP && outside.is_err());
+            assert!(null.unwrap().file_type().is_char_device());
+        };
+        in_run_without_devices(|run| actix_rt::System::new().block_on(test(run)));
+    }
+
+    #[test]
+    fn root_that_cannot_confine_qemu_refuses_unless_it_is_allowed_to() {
+        for right in [CapabilitySet::SYS_ADMIN, CapabilitySet::SYS_CHROOT] {
+            in_run_without_devices(|run| {
+                let mut rights = capabilities(None).unwrap();
+                rights.effective.remove(right);
+                rustix::thread::set_capabilities(None, rights).unwrap();
+                let refusal = Jail::build(run, "7.2", false, false).unwrap_err().to_string();
+                assert!(refusal.contains("CAP_SYS_") && check(run).is_err(), "{refusal}");
+                assert_eq!(Jail::build(run, "7.2", false, true).unwrap().root, None);
+            });
+        }
+    }
+
+    #[test]
+    fn users_must_exist_to_be_run_as() {
+        assert!(has_users("         0          0 4294967295\n"));
+        assert!(!has_users("         0     100000      65536\n"));
+        assert!(!has_users(""));
+    }
+
+    #[test]
+    fn each_hypervisor_is_another_user() {
+        let jail = jail(Some("/run/jail"), Words::Old);
+        let words = || {
+            let mut words = Vec::new();
+            jail.enter(&mut words);
+            words
+        };
+        assert_eq!(words()[3], "/run/jail");
+        assert_ne!(words().pop(), words().pop());
+    }
+
+    #[test]
+    fn only_a_network_that_leads_somewhere_is_shared() {
+        let jail = jail(Some("/run/jail"), Words::Old);
+        let is_apart = |user_network, uplink| {
+            let namespaces = jail.apart(user_network, uplink).unwrap();
+            assert!(namespaces.contains(APART));
+            namespaces.contains(UnshareFlags::NEWNET)
+        };
+        assert!(!is_apart(UserNetwork::Open, Uplink::User));
+        assert!(is_apart(UserNetwork::Open, Uplink::None));
+        assert!(is_apart(UserNetwork::Open, Uplink::Switch));
+        assert!(is_apart(UserNetwork::Restricted, Uplink::User));
+        let shared = Jail { parts: false, ..jail.clone() };
+        assert_eq!(shared.apart(UserNetwork::Open, Uplink::None), None);
+    }
+
+    #[test]
+    fn each_release_of_qemu_is_told_in_its_own_words() {
+        let check = |version| {
+            let mut words = Vec::new();
+            jail(Some("/a,b"), Words::of(version)).enter(&mut words);
+            let text = words[2..].join(" ".as_ref()).into_string().unwrap();
+            text.split(|letter: char| letter.is_ascii_digit()).next().unwrap().to_owned()
+        };
+        assert_eq!(check("7.2.22"), "-chroot /a,b -runas ");
+        assert_eq!(check("8.2.2"), "-run-with chroot=/a,,b -runas ");
+        assert_eq!(check("9.0.4"), "-run-with chroot=/a,,b -runas ");
+        assert_eq!(check("10.0.2"), "-run-with chroot=/a,,b,user=");
+    }
+
+    #[test]
+    fn without_a_root_of_its_own_it_still_cannot_start_programs() {
+        let mut words = Vec::new();
+        jail(None, Words::Old).enter(&mut words);
+        let sandbox = words[1].to_str().unwrap();
+        assert!(sandbox.contains("spawn=deny") && sandbox.contains("elevateprivileges=deny"));
+    }
+}

@@ -1,0 +1,256 @@
+//! A machine's state on its way out of one QEMU and into another: pre-copy, over a socket that it is handed.
+//!
+//! Promises: a machine that waits for another's state, or has it, is not let go on by a node that adopts it; one
+//! whose guest writes faster than its memory goes out is slowed down and given a longer halt, step by step; no page
+//! is left behind, see [`Copying`].
+//! Does not: reach a network, decide, or keep a time limit.
+
+use super::mirroring;
+use super::qmp::{Command, Monitor, malformed};
+use super::running::QemuVm;
+use crate::{GuestStream, Mirroring, Mobile, MonitorError};
+use berth_model::handover::MachineModel;
+use berth_model::migration::Progress;
+use berth_model::{Bytes, Timestamp};
+use serde_json::{Value, json};
+use std::io;
+use std::path::Path;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// In the run directory of a machine that has never run here.
+const AWAITING_FILE: &str = "awaiting";
+/// What QEMU knows the socket as.
+const SOCKET: &str = "migration";
+/// A machine halts when what is left goes out in so many milliseconds; doubled up to the second for one that does not
+/// get there.
+const DOWNTIME_MS: u64 = 10;
+const DOWNTIME_MAX_MS: u64 = 320;
+/// Passes over its memory in which it should.
+const PASSES: u64 = 4;
+/// Between looks at how far it is.
+const LOOK: Duration = Duration::from_millis(500);
+/// More than any network gives; QEMU's own default is less.
+const UNLIMITED: Bytes = Bytes::gib(1024);
+/// For a machine to load what it was given, and to get out of a migration.
+const SETTLE_LIMIT: Duration = Duration::from_secs(10);
+const SETTLE_RETRY: Duration = Duration::from_millis(2);
+
+/// How the memory of a machine can go out.
+///
+/// Before version 9.0 QEMU's translator does not hear that a pass over the memory has begun, and what a guest then
+/// writes to pages that it has just written is not sent again: its kernel crashes on the target, at best.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Copying {
+    /// Again and again, until little is left.
+    InPasses,
+    /// The only pass begins while the guest is halted for a moment; what that writes meanwhile goes in the last halt.
+    Once,
+    /// Version 8 cannot be held to one pass.
+    Halted,
+}
+
+impl Copying {
+    const fn of(is_translated: bool, version: u64) -> Copying {
+        match (is_translated, version) {
+            (true, ..8) => Copying::Once,
+            (true, 8) => Copying::Halted,
+            (true, 9..) | (false, _) => Copying::InPasses,
+        }
+    }
+
+    /// The process may be older than the program that is installed.
+    async fn ask(monitor: &Monitor) -> Result<Copying, MonitorError> {
+        let kvm = monitor.execute("query-kvm", Value::Null).await?;
+        let version = monitor.execute("query-version", Value::Null).await?;
+        let version = version["qemu"]["major"].as_u64();
+        let version = version.ok_or_else(|| malformed("a version without a number"))?;
+        Ok(Copying::of(kvm["enabled"] != true, version))
+    }
+}
+
+/// Before its process is started.
+pub fn mark_awaiting(run_directory: &Path) -> io::Result<()> {
+    std::fs::write(run_directory.join(AWAITING_FILE), "")
+}
+
+/// Also where that cannot be found out.
+pub fn is_awaiting(run_directory: &Path) -> bool {
+    !matches!(run_directory.join(AWAITING_FILE).try_exists(), Ok(false))
+}
+
+/// Has a machine that was started for it read another's state from the stream that is answered.
+pub async fn listen(monitor: &Monitor) -> Result<Box<dyn GuestStream>, MonitorError> {
+    let (ours, lend) = socket()?;
+    // Else it would take the disks as soon as it has all, and the source could not go on.
+    let capabilities = capabilities(&[("events", true), ("late-block-activate", true)]);
+    monitor.execute_all(vec![capabilities, lend]).await?;
+    monitor.execute("migrate-incoming", socket_uri()).await?;
+    Ok(ours)
+}
+
+#[async_trait::async_trait]
+impl Mobile for QemuVm {
+    async fn has_balloon(&self) -> Result<bool, MonitorError> {
+        let path = json!({ "path": "/machine/peripheral" });
+        let devices = self.monitor().await?.execute("qom-list", path).await?;
+        Ok(devices.as_array().into_iter().flatten().any(|device| device["name"] == "balloon"))
+    }
+
+    async fn model(&self) -> Result<Option<MachineModel>, MonitorError> {
+        let monitor = self.monitor().await?;
+        let get = async |path: &Value, property: &str| {
+            monitor.execute("qom-get", json!({ "path": path, "property": property })).await
+        };
+        let kind = get(&"/machine".into(), "type").await?;
+        let machine_type = kind.as_str().and_then(|name| name.strip_suffix("-machine"));
+        let machine_type = machine_type.ok_or_else(|| malformed(&kind.to_string()))?.to_owned();
+        let cpus = monitor.execute("query-cpus-fast", Value::Null).await?;
+        let words = get(&cpus[0]["qom-path"], "feature-words").await?;
+        let word = |word: &Value| {
+            let (leaf, register) =
+                (word["cpuid-input-eax"].as_u64()?, word["cpuid-register"].as_str()?);
+            let subleaf = word["cpuid-input-ecx"].as_u64().unwrap_or(0);
+            Some((format!("{leaf:#x}.{subleaf}.{register}"), word["features"].as_u64()?))
+        };
+        let cpuid = words.as_array().into_iter().flatten().filter_map(word).collect();
+        Ok(Some(MachineModel { machine_type, cpuid }))
+    }
+
+    async fn send(&self, bandwidth: Option<Bytes>) -> Result<Box<dyn GuestStream>, MonitorError> {
+        let monitor = self.monitor().await?;
+        let status = monitor.status().await?;
+        if status != "running" {
+            return Err(refused("migrate", format!("the machine is in state {status}")));
+        }
+        let ((ours, lend), copying) = (socket()?, Copying::ask(&monitor).await?);
+        // With none it does not look for what was written before all else is out, and halts then.
+        let downtime = if copying == Copying::Once { 0 } else { DOWNTIME_MS };
+        let bandwidth = bandwidth.filter(|_| copying != Copying::Halted);
+        // A clone was restored without its memory, which is to go along now.
+        let wanted = [
+            ("x-ignore-shared", false),
+            ("events", true),
+            ("auto-converge", true),
+            ("pause-before-switchover", mirroring::goes_on(&monitor).await?),
+        ];
+        let parameters = json!({
+            "max-bandwidth": bandwidth.unwrap_or(UNLIMITED).0, "downtime-limit": downtime,
+        });
+        let parameters = Command::new("migrate-set-parameters", parameters);
+        monitor.execute_all(vec![capabilities(&wanted), parameters, lend]).await?;
+        if copying != Copying::InPasses {
+            monitor.execute("stop", Value::Null).await?;
+        }
+        monitor.execute("migrate", socket_uri()).await?;
+        if copying == Copying::Once {
+            // It cannot get any further, for nobody reads yet.
+            monitor.migration_is("active", SETTLE_LIMIT).await?;
+            monitor.execute("cont", Value::Null).await?;
+        }
+        Ok(ours)
+    }
+
+    async fn gone_out(&self) -> Result<Timestamp, MonitorError> {
+        let monitor = self.monitor().await?;
+        let (mut downtime, mut passes) = (DOWNTIME_MS, PASSES);
+        loop {
+            match monitor.moved(LOOK).await {
+                Err(MonitorError::Silent(_)) => {}
+                moved => return moved.map(|()| monitor.halted_at()),
+            }
+            // It does not answer while the last of it goes out.
+            let Ok(said) = monitor.execute("query-migrate", Value::Null).await else { continue };
+            let done = said.pointer("/ram/dirty-sync-count").and_then(Value::as_u64).unwrap_or(0);
+            if done > passes && downtime < DOWNTIME_MAX_MS {
+                (downtime, passes) = (downtime * 2, done);
+                let longer = json!({ "downtime-limit": downtime });
+                // As above.
+                let _ = monitor.execute("migrate-set-parameters", longer).await;
+            }
+        }
+    }
+
+    async fn came_in(&self) -> Result<(), MonitorError> {
+        self.monitor().await?.moved(SETTLE_LIMIT).await
+    }
+
+    async fn go_on(&self) -> Result<(), MonitorError> {
+        let monitor = self.monitor().await?;
+        if is_awaiting(self.run_directory()) {
+            monitor.execute("cont", Value::Null).await?;
+            let mark = self.run_directory().join(AWAITING_FILE);
+            return std::fs::remove_file(mark).map_err(MonitorError::Io);
+        }
+        mirroring::end(&monitor).await?;
+        let until = Instant::now() + SETTLE_LIMIT;
+        loop {
+            let said = monitor.execute("query-migrate", Value::Null).await?;
+            match said.get("status").and_then(Value::as_str) {
+                None | Some("none" | "completed" | "failed" | "cancelled") => {
+                    match monitor.status().await?.as_str() {
+                        "running" => return Ok(()),
+                        // What gave its state out has not ended yet.
+                        "finish-migrate" => {}
+                        _ => return monitor.execute("cont", Value::Null).await.map(drop),
+                    }
+                }
+                Some("cancelling") => {}
+                Some(_) => drop(monitor.execute("migrate_cancel", Value::Null).await?),
+            }
+            if Instant::now() >= until {
+                return Err(refused("migrate_cancel", "its migration does not end".to_owned()));
+            }
+            tokio::time::sleep(SETTLE_RETRY).await;
+        }
+    }
+
+    async fn announce(&self) -> Result<(), MonitorError> {
+        // In milliseconds. At each round the guest's kernel sends ARP for all of its addresses.
+        let rounds = json!({ "initial": 50, "max": 550, "rounds": 5, "step": 100 });
+        self.monitor().await?.execute("announce-self", rounds).await.map(drop)
+    }
+
+    async fn progress(&self, memory: Bytes) -> Option<Progress> {
+        mirroring::progress(&self.monitor().await.ok()?, memory).await.ok()
+    }
+
+    fn mirroring(&self) -> Option<&dyn Mirroring> {
+        Some(self)
+    }
+}
+
+/// Our end, and how QEMU gets the other.
+pub fn socket() -> Result<(Box<dyn GuestStream>, Command), MonitorError> {
+    let (ours, theirs) = std::os::unix::net::UnixStream::pair().map_err(MonitorError::Io)?;
+    ours.set_nonblocking(true).map_err(MonitorError::Io)?;
+    let ours = tokio::net::UnixStream::from_std(ours).map_err(MonitorError::Io)?;
+    Ok((Box::new(ours), Command::lend(SOCKET, theirs)))
+}
+
+/// The arguments of `migrate` and `migrate-incoming` for a [`socket`].
+pub fn socket_uri() -> Value {
+    json!({ "uri": format!("fd:{SOCKET}") })
+}
+
+fn capabilities(wanted: &[(&str, bool)]) -> Command {
+    let each = wanted.iter().map(|(name, state)| json!({ "capability": name, "state": state }));
+    Command::new("migrate-set-capabilities", json!({ "capabilities": each.collect::<Vec<_>>() }))
+}
+
+fn refused(command: &str, reason: String) -> MonitorError {
+    MonitorError::Refused { command: command.to_owned(), reason }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_hypervisor_that_notices_all_writes_copies_in_passes() {
+        let translated = [7, 8, 9, 10].map(|version| Copying::of(true, version));
+        assert_eq!(translated[..2], [Copying::Once, Copying::Halted]);
+        assert_eq!(translated[2..], [Copying::InPasses; 2]);
+        assert_eq!(Copying::of(false, 7), Copying::InPasses);
+    }
+}

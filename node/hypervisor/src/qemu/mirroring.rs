@@ -1,0 +1,244 @@
+//! Disks on their way out of one QEMU and into another, beside its state: a mirror job for each, which writes to
+//! an NBD export of the machine that waits.
+//!
+//! ```text
+//!  source:  disk ─ job `away.<n>` ─► NBD client ─► socket ═ the nodes' link ═ socket ─► export ─► disk  :target
+//! ```
+//! Promises: once a copy is in step, a guest's write is done only when both have it, and never fails for the copy's
+//! sake; the last of a machine's state goes out only after every copy is complete and on its datastore.
+//! Does not: listen on a network. Sockets are handed to whoever carries their bytes.
+
+use super::block_node::{self, Mirror, MirrorState, Node};
+use super::qmp::{Command, Monitor};
+use super::running::QemuVm;
+use super::sockets;
+use crate::{CopiedDisk, GuestStream, MIRROR, Mirroring, MonitorError};
+use berth_model::Bytes;
+use berth_model::migration::Progress;
+use serde_json::{Value, json};
+use std::fs::{self, File, Permissions};
+use std::io;
+use std::os::fd::AsRawFd as _;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use tokio::net::UnixListener;
+
+/// Before the number of a disk: its export, its client and its job.
+const AWAY: &str = "away.";
+/// What a job has on its way; a guest's write waits behind it.
+const BUFFER: Bytes = Bytes::mib(2);
+/// Between looks whether the machine has halted for the last of its state.
+const LOOK: Duration = Duration::from_secs(1);
+
+#[async_trait::async_trait]
+impl Mirroring for QemuVm {
+    async fn take(&self, disks: &[CopiedDisk]) -> Result<Vec<Box<dyn GuestStream>>, MonitorError> {
+        let (monitor, directory) = (self.monitor().await?, self.run_directory());
+        let listener = sockets::listen(directory, sockets::SHOWN).map_err(MonitorError::Io)?;
+        let address = json!({ "addr": { "type": "fd", "data": { "str": sockets::SHOWN } } });
+        let lend = Command::lend(sockets::SHOWN, listener);
+        monitor.execute_all(vec![lend, Command::new("nbd-server-start", address)]).await?;
+        let mut streams: Vec<Box<dyn GuestStream>> = Vec::new();
+        for (position, disk) in disks.iter().enumerate() {
+            let (name, node) = (name(position), node_of(&monitor, *disk).await?);
+            let export = json!({
+                "type": "nbd", "id": name, "name": name, "node-name": node, "writable": true,
+            });
+            monitor.execute("block-export-add", export).await?;
+            let stream = sockets::connect(directory, sockets::SHOWN).await;
+            streams.push(Box::new(stream.map_err(MonitorError::Io)?));
+        }
+        Ok(streams)
+    }
+
+    async fn has_taken(&self) -> Result<(), MonitorError> {
+        self.monitor().await?.execute("nbd-server-stop", Value::Null).await.map(drop)
+    }
+
+    async fn mirror(
+        &self,
+        disks: Vec<(CopiedDisk, Box<dyn GuestStream>)>,
+        bandwidth: Option<Bytes>,
+    ) -> Result<(), MonitorError> {
+        let monitor = self.monitor().await?;
+        let speed = bandwidth.map_or(0, |all| (all.0 / disks.len().max(1) as u64).max(1));
+        let mut jobs = Vec::new();
+        for (position, (disk, stream)) in disks.into_iter().enumerate() {
+            let name = name(position);
+            connect(&monitor, self.run_directory(), &name, stream).await?;
+            // All of it, for what a delta stands on is another file system on each datastore.
+            let job = json!({
+                "job-id": name, "device": node_of(&monitor, disk).await?, "target": name,
+                "sync": "full", "copy-mode": "write-blocking", "auto-dismiss": false,
+                "speed": speed, "buf-size": BUFFER.0,
+            });
+            jobs.push(Command::new(MIRROR, job));
+        }
+        monitor.execute_all(jobs).await
+    }
+
+    async fn is_in_step(&self) -> Result<bool, MonitorError> {
+        let mut all = true;
+        for (_, job) in jobs(&self.monitor().await?).await? {
+            match job.state {
+                MirrorState::Copying => all = false,
+                MirrorState::InStep => {}
+                MirrorState::Over { error } => return Err(broke_off(error)),
+            }
+        }
+        Ok(all)
+    }
+
+    async fn switch_over(&self) -> Result<(), MonitorError> {
+        let monitor = self.monitor().await?;
+        loop {
+            match monitor.migration_is("pre-switchover", LOOK).await {
+                Err(MonitorError::Silent(_)) => drop(self.is_in_step().await?),
+                halted => break halted?,
+            }
+        }
+        if !self.is_in_step().await? {
+            return Err(broke_off(None));
+        }
+        // Without force it ends once the copy has all, and has written that through.
+        if let Some(error) = finish(&monitor, false).await? {
+            return Err(broke_off(Some(error)));
+        }
+        monitor.execute("migrate-continue", json!({ "state": "pre-switchover" })).await.map(drop)
+    }
+}
+
+/// Whether a migration has to wait for [`Mirroring::switch_over`].
+pub async fn goes_on(monitor: &Monitor) -> Result<bool, MonitorError> {
+    Ok(!jobs(monitor).await?.is_empty())
+}
+
+/// Whatever this node or an earlier one has begun.
+pub async fn end(monitor: &Monitor) -> Result<(), MonitorError> {
+    finish(monitor, true).await?;
+    for name in block_node::all_named(monitor, AWAY).await? {
+        block_node::end(monitor, &name).await?;
+    }
+    Ok(())
+}
+
+/// Of its disks, and of a memory of this size.
+pub async fn progress(monitor: &Monitor, memory: Bytes) -> Result<Progress, MonitorError> {
+    let said = monitor.execute("query-migrate", Value::Null).await?;
+    let remaining = said.pointer("/ram/remaining").and_then(Value::as_u64);
+    let remaining = remaining.filter(|_| said["status"] == "active");
+    let (mut left, mut total) = (remaining.unwrap_or(memory.0).min(memory.0), memory.0);
+    for (_, job) in jobs(monitor).await? {
+        left = left.saturating_add(job.all.0.saturating_sub(job.done.0));
+        total = total.saturating_add(job.all.0);
+    }
+    Ok(Progress { left: Bytes(left), total: Bytes(total) })
+}
+
+/// Ends all jobs; answers what went wrong in any.
+async fn finish(monitor: &Monitor, force: bool) -> Result<Option<String>, MonitorError> {
+    let (jobs, mut trouble) = (jobs(monitor).await?, None);
+    for (name, _) in &jobs {
+        match monitor.execute("block-job-cancel", json!({ "device": name, "force": force })).await {
+            // It is over already, and says how.
+            Ok(_) | Err(MonitorError::Refused { .. }) => {}
+            Err(error) => return Err(error),
+        }
+    }
+    for (name, _) in &jobs {
+        trouble = trouble.or(Mirror::over(monitor, name).await?);
+        monitor.execute("job-dismiss", json!({ "id": name })).await?;
+        monitor.execute("blockdev-del", json!({ "node-name": name })).await?;
+    }
+    Ok(trouble)
+}
+
+async fn jobs(monitor: &Monitor) -> Result<Vec<(String, Mirror)>, MonitorError> {
+    let said = monitor.execute("query-jobs", Value::Null).await?;
+    let names = said.as_array().into_iter().flatten().filter_map(|job| job["id"].as_str());
+    let ours = names.filter(|name| name.starts_with(AWAY));
+    Ok(ours.filter_map(|name| Some((name.to_owned(), Mirror::read(&said, name)?))).collect())
+}
+
+/// Gives the machine a client of the export at the other end of `stream`.
+///
+/// It dials a socket that is there for this once. Given one that is open, it would dial that number again after a
+/// break, when it may be any other of its files.
+async fn connect(
+    monitor: &Monitor,
+    run_directory: &Path,
+    name: &str,
+    mut stream: Box<dyn GuestStream>,
+) -> Result<(), MonitorError> {
+    let (door, listener) = Door::open(run_directory).map_err(MonitorError::Io)?;
+    let carry = async move {
+        let (mut socket, _) = listener.accept().await?;
+        // Either end says why it has ended.
+        tokio::spawn(async move { tokio::io::copy_bidirectional(&mut socket, &mut stream).await });
+        Ok(())
+    };
+    let add = |path: String| {
+        let server = json!({ "type": "unix", "path": path });
+        let client = json!({
+            "driver": "nbd", "node-name": name, "export": name, "server": server, "discard": "unmap",
+        });
+        monitor.execute("blockdev-add", client)
+    };
+    let added = async {
+        match add(format!("/nics/{}", door.name)).await {
+            // It is in no jail.
+            Err(MonitorError::Refused { reason, .. }) if reason.contains("No such file") => {
+                let (node, directory) = (std::process::id(), door.open.as_raw_fd());
+                add(format!("/proc/{node}/fd/{directory}/{}", door.name)).await
+            }
+            added => added,
+        }
+    };
+    tokio::try_join!(async { carry.await.map_err(MonitorError::Io) }, added).map(drop)
+}
+
+/// A socket beside the cables of the host, under a name that no other machine can find out. Removed when dropped.
+struct Door {
+    directory: PathBuf,
+    open: File,
+    name: String,
+}
+
+impl Door {
+    fn open(run_directory: &Path) -> io::Result<(Door, UnixListener)> {
+        // `<run>/<id>/<epoch>`.
+        let directory =
+            berth_node_base::nic::cables(run_directory.ancestors().nth(2).unwrap_or(run_directory));
+        let name = format!("{}.disk", berth_node_base::randomness::word());
+        let door = Door { open: File::open(&directory)?, directory, name };
+        let listener = sockets::listen(&door.directory, &door.name)?;
+        fs::set_permissions(door.directory.join(&door.name), Permissions::from_mode(0o666))?;
+        let listener = std::os::unix::net::UnixListener::from(listener);
+        listener.set_nonblocking(true)?;
+        Ok((door, UnixListener::from_std(listener)?))
+    }
+}
+
+impl Drop for Door {
+    fn drop(&mut self) {
+        // The next node sweeps what is left.
+        let _ = fs::remove_file(self.directory.join(&self.name));
+    }
+}
+
+async fn node_of(monitor: &Monitor, disk: CopiedDisk) -> Result<String, MonitorError> {
+    match disk {
+        CopiedDisk::Delta => Ok("delta".to_owned()),
+        CopiedDisk::Volume(id) => Ok(Node::of(monitor, &id.serial()).await?.name),
+    }
+}
+
+fn name(position: usize) -> String {
+    format!("{AWAY}{position}")
+}
+
+fn broke_off(error: Option<String>) -> MonitorError {
+    let reason = error.unwrap_or_else(|| "the copy is not complete".to_owned());
+    MonitorError::Refused { command: MIRROR.to_owned(), reason }
+}

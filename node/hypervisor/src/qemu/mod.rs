@@ -1,0 +1,464 @@
+//! QEMU as the hypervisor: one process a container VM, each in a session of its own.
+//!
+//! | file | holds |
+//! |---|---|
+//! | `options` | what an operator decides |
+//! | `command_line` | what QEMU is told; pure |
+//! | `clones` | machines that start from a template instead of booting |
+//! | `confinement` | NUMA nodes and control groups of its process |
+//! | `jail` | what its process can reach once a guest runs |
+//! | `cable` | what connects it to the host's switch |
+//! | `nfs` | what lets a jailed process write disks on NFS |
+//! | `delta` | delta disks from blanks |
+//! | `volumes` | disks of volumes: made, grown, and put back |
+//! | `direct` | whether they are written past the host's page cache |
+//! | `open_disk` | disks of volumes that a process has open: snapshots, backups, moves |
+//! | `block_node` | what its monitor says of such a disk |
+//! | `nbd` | reads what it shows |
+//! | `storage_daemon` | has a disk open that no machine has |
+//! | `process` | the process: start, find again, end |
+//! | `start` | a process from its command line to a monitor that answers |
+//! | `sockets` | its sockets, under paths of any length |
+//! | `qmp` | its monitor |
+//! | `running` | these together, as one running machine |
+//! | `migration` | its state on the way to another host |
+//! | `mirroring` | disks that go along |
+//! | `kernel_image` | the guest's kernel, unpacked for translated guests |
+//! | `host_cpu` | which CPU level it can give guests |
+//! | `probe` | whether KVM really runs a guest here |
+//!
+//! Promises: what [`Hypervisor`] promises. Every launch checks again that the guest's kernel is there,
+//! for a node lives longer than a package.
+
+mod block_node;
+pub mod cable;
+pub mod clones;
+pub mod command_line;
+pub mod confinement;
+mod delta;
+mod direct;
+mod host_cpu;
+mod jail;
+mod kernel_image;
+mod migration;
+mod mirroring;
+mod nbd;
+mod nfs;
+mod open_disk;
+mod options;
+mod probe;
+mod process;
+mod program;
+mod qmp;
+mod running;
+mod sockets;
+mod start;
+mod storage_daemon;
+mod tsc;
+mod volumes;
+
+pub use jail::check as check_jail;
+pub use nfs::check_writes;
+pub use options::{AcceleratorChoice, QemuOptions};
+pub use process::found as find_process;
+pub use volumes::{from_raw, number_of, revert, snapshots};
+
+use super::{
+    Awaiting, BootSlot, Deadlines, GuestCpu, Hypervisor, LaunchError, LaunchPlan, OpenDisk,
+    RunningVm, VolumeDisk,
+};
+use berth_model::cluster::cpu::{AUTO, CpuLevel};
+use berth_model::cluster::host::Accelerator;
+use berth_model::{Bytes, Shares};
+use berth_node_base::syslog::SyslogOptions;
+use clones::Clones;
+use command_line::{Beginning, Machine, Uplink};
+use confinement::Binding;
+use jail::Jail;
+use qmp::Monitor;
+use running::QemuVm;
+use start::{distrust, fit, go_on, in_use, launch, not_bound, require_base, share_disks, start};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::Semaphore;
+
+/// How a node that was started again waits for a monitor that may be busy with its predecessor's end.
+const MONITOR_LIMIT: Duration = Duration::from_secs(10);
+
+/// In the state directory: the CPU model of the last launch. The cluster's model may be below the host's level.
+const CPU_MODEL_FILE: &str = "cpu-model";
+
+/// This host's QEMU, and what was found out about it.
+#[derive(Debug)]
+pub struct Qemu {
+    options: QemuOptions,
+    version: String,
+    machine: Machine,
+    cpu: GuestCpu,
+    boots: Arc<Semaphore>,
+    jail: Jail,
+    clones: Arc<Clones>,
+}
+
+impl Qemu {
+    /// Asks QEMU what it is, and finds out how guests are executed.
+    pub async fn open(mut options: QemuOptions) -> Result<Arc<Qemu>, LaunchError> {
+        // `berth assets` points a link at new assets; kernel and initramfs must stay a pair until the next node.
+        options.assets = options.assets.canonicalize().unwrap_or(options.assets);
+        if options.taps {
+            cable::try_tap()?;
+        }
+        let kernel = asset(&options.assets, "kernel", "vmlinuz")?;
+        let initramfs = asset(&options.assets, "initramfs", "initramfs.img")?;
+        let version = version(&options.program).await?;
+        let machine_type = newest_q35(&options.program).await?;
+        let jail = options.jail(&version)?;
+        let mut machine = Machine {
+            machine_type,
+            accelerator: Accelerator::Tcg,
+            unpacked_kernel: unpacked(&options, kernel.clone()).await,
+            kernel,
+            initramfs,
+            tsc_khz: None,
+            user_network: options.user_network,
+            clones_give_back: clones::giving_back::is_possible(),
+        };
+        machine.accelerator = match options.accelerator {
+            AcceleratorChoice::Kvm => Accelerator::Kvm,
+            AcceleratorChoice::Tcg => Accelerator::Tcg,
+            AcceleratorChoice::Probe => {
+                probe::accelerator(&options, &machine, &jail, &version).await
+            }
+        };
+        if machine.accelerator == Accelerator::Tcg {
+            machine.kernel = machine.unpacked_kernel.clone();
+        }
+        machine.tsc_khz = tsc::measure_khz().await;
+        let cpu = host_cpu::probe(&options.program, machine.accelerator).await?;
+        tracing::info!(%version, ?machine, ?cpu, "hypervisor is ready");
+        let boots = Arc::new(Semaphore::new(boots_at_once(machine.accelerator)));
+        options.makers().sweep();
+        let mut clones = options.clones.clone();
+        if let Some(usual) = clones.usual.as_mut().filter(|usual| usual.cpu_model == AUTO) {
+            let last = std::fs::read_to_string(options.state_directory.join(CPU_MODEL_FILE));
+            let last = last.ok().filter(|model| !model.is_empty());
+            usual.cpu_model = last.unwrap_or_else(|| cpu.level.model().to_owned());
+        }
+        storage_daemon::sweep(options.run_directory()).await;
+        let clones =
+            Clones::open(&options, machine.clone(), &version, jail.clone(), clones).await?;
+        Ok(Arc::new(Qemu { options, version, machine, cpu, boots, jail, clones }))
+    }
+    /// Waits until nothing more is to be made ahead; for tests and tools.
+    pub async fn stocked(&self) {
+        self.clones.stocked().await;
+    }
+
+    async fn begin(
+        &self,
+        machine: &Machine,
+        plan: &LaunchPlan,
+        beginning: Beginning,
+    ) -> Result<QemuVm, LaunchError> {
+        let own = self.cpu.level;
+        let needed = CpuLevel::named(berth_model::cluster::cpu::split_flags(&plan.cpu_model).0);
+        if let Some(needed) = needed.filter(|needed| *needed > own) {
+            let last_words = format!("the guest's CPU is {needed}, and this host has only {own}");
+            return Err(LaunchError::NotStarted { last_words });
+        }
+        let volumes = plan.volumes.iter().map(VolumeDisk::path);
+        distrust([plan.delta.clone()].into_iter().chain(volumes).collect()).await?;
+        share_disks(plan).await?;
+        let direct = direct::of(&plan.volumes).await?;
+        if !plan.volumes.is_empty() {
+            open_disk::link_spool(&plan.datastore, &plan.run_directory).await?;
+        }
+        let written = self.jail.refresh();
+        written.map_err(LaunchError::io("write into the jail of", &plan.run_directory))?;
+        let uplink = Uplink::of(&plan.network);
+        let binding = Binding::to(&plan.numa)?;
+        let overhead = crate::overhead(machine.accelerator);
+        let (entrance, hold) =
+            self.options.confiner.confine(plan, overhead, binding.as_ref()).await?;
+        let entrance = self.jail.entrance(machine.user_network, uplink, entrance);
+        let (program, run_directory) = (&self.options.program, &plan.run_directory);
+        let cloned = match beginning {
+            Beginning::Boot => {
+                self.clones.start(plan, binding.as_ref(), &entrance).await.map(Result::ok)
+            }
+            Beginning::Arrival { .. } => Ok(None),
+        };
+        match cloned {
+            Ok(Some((process, monitor))) => {
+                let vm = QemuVm::new(process, Some(monitor), run_directory, hold);
+                return Ok(vm.with_image_tool(&self.options.image_tool));
+            }
+            Ok(None) => {}
+            Err(error) => {
+                hold.release().await;
+                return Err(error);
+            }
+        }
+        let (wire, files) = match self.jail.cables.wire(uplink, run_directory) {
+            Ok(laid) => laid,
+            Err(error) => {
+                hold.release().await;
+                return Err(error);
+            }
+        };
+        let (confined, timeout) = ((entrance, hold), self.options.monitor_timeout());
+        let vm = launch(program, run_directory, timeout, confined, files, |listeners| {
+            let mut words =
+                command_line::words_from(beginning, machine, plan, &direct, &wire, listeners);
+            self.jail.enter(&mut words);
+            words
+        })
+        .await
+        .map_err(|error| not_bound(in_use(error, &plan.delta), &plan.numa))?;
+        let growing = match beginning {
+            Beginning::Boot => plan.volumes.as_slice(),
+            // They are not its own yet.
+            Beginning::Arrival { .. } => &[],
+        };
+        if let Err(error) = fit(&vm, binding.as_ref(), plan, growing).await {
+            vm.power_off().await;
+            vm.ended().await;
+            return Err(error);
+        }
+        Ok(vm.with_image_tool(&self.options.image_tool))
+    }
+}
+
+#[async_trait::async_trait]
+impl Hypervisor for Qemu {
+    fn description(&self) -> String {
+        format!("qemu {} ({})", self.version, self.machine.machine_type)
+    }
+
+    fn accelerator(&self) -> Accelerator {
+        self.machine.accelerator
+    }
+
+    fn cpu(&self) -> Option<GuestCpu> {
+        Some(self.cpu.clone())
+    }
+
+    fn modules(&self) -> Option<PathBuf> {
+        Some(self.options.assets.join("modules"))
+    }
+
+    fn deadlines(&self) -> Deadlines {
+        self.options.deadlines
+    }
+
+    fn log_limit(&self) -> Bytes {
+        self.options.log_limit
+    }
+
+    fn syslog(&self) -> &SyslogOptions {
+        &self.options.syslog
+    }
+
+    fn weighs(&self) -> bool {
+        self.options.confiner.weighs()
+    }
+
+    async fn prepare(&self, plan: &LaunchPlan) -> Result<(), LaunchError> {
+        asset(&self.options.assets, "kernel", "vmlinuz")?;
+        asset(&self.options.assets, "initramfs", "initramfs.img")?;
+        if !self.machine.kernel.is_file() {
+            let path = self.machine.kernel.clone();
+            return Err(LaunchError::AssetMissing { what: "kernel", path });
+        }
+        require_base(plan).await?;
+        let makers = self.options.makers();
+        volumes::make(&makers, &plan.volumes).await?;
+        delta::make(&makers, &plan.datastore, &plan.delta, plan.delta_size).await
+    }
+
+    async fn boot_slot(&self) -> BootSlot {
+        // Never closed; and without a turn a boot is only slower.
+        BootSlot(self.boots.clone().acquire_owned().await.ok())
+    }
+
+    async fn launch(&self, plan: &LaunchPlan) -> Result<Arc<dyn RunningVm>, LaunchError> {
+        let vm = self.begin(&self.machine, plan, Beginning::Boot).await?;
+        let file = self.options.state_directory.join(CPU_MODEL_FILE);
+        if std::fs::read_to_string(&file).ok().as_ref() != Some(&plan.cpu_model) {
+            // Without it, the next node may prepare a template that nobody uses.
+            let _ = std::fs::write(file, &plan.cpu_model);
+        }
+        Ok(Arc::new(vm))
+    }
+
+    fn compatibility(&self) -> String {
+        let Machine { machine_type, accelerator, clones_give_back, .. } = &self.machine;
+        // A tap offers its guest more.
+        let driver = if self.options.taps { "kernel" } else { "switch" };
+        let balloon = if *clones_give_back { ".balloon" } else { "" };
+        format!("qemu.{machine_type}.{accelerator:?}.{driver}{balloon}").to_lowercase()
+    }
+
+    async fn receive(&self, plan: &LaunchPlan, balloon: bool) -> Result<Awaiting, LaunchError> {
+        self.receive_as(plan, balloon, &self.machine.machine_type).await
+    }
+
+    async fn receive_as(
+        &self,
+        plan: &LaunchPlan,
+        balloon: bool,
+        machine_type: &str,
+    ) -> Result<Awaiting, LaunchError> {
+        if berth_model::migration::q35_version(machine_type).is_none() {
+            let last_words = format!("{machine_type:?} is not a q35 machine type");
+            return Err(LaunchError::NotStarted { last_words });
+        }
+        require_base(plan).await?;
+        let machine = Machine { machine_type: machine_type.to_owned(), ..self.machine.clone() };
+        let marked = migration::mark_awaiting(&plan.run_directory);
+        marked.map_err(LaunchError::io("write into", &plan.run_directory))?;
+        let vm = self.begin(&machine, plan, Beginning::Arrival { balloon }).await?;
+        match async { migration::listen(&vm.monitor().await?).await }.await {
+            Ok(state) => Ok(Awaiting { machine: Arc::new(vm), state }),
+            Err(error) => {
+                vm.cut_power().await;
+                vm.ended().await;
+                Err(LaunchError::Monitor(error))
+            }
+        }
+    }
+
+    async fn adopt(
+        &self,
+        run_directory: &Path,
+        name: &str,
+    ) -> Result<Option<Arc<dyn RunningVm>>, LaunchError> {
+        let found = process::find(run_directory, name)
+            .map_err(LaunchError::io("look for the hypervisor of", run_directory))?;
+        let Some(process) = found else {
+            confinement::forget(run_directory).await;
+            return Ok(None);
+        };
+        let connected = tokio::select! {
+            connected = Monitor::connect(run_directory, MONITOR_LIMIT) => connected,
+            () = process.ended() => {
+                confinement::forget(run_directory).await;
+                return Ok(None);
+            }
+        };
+        let monitor = match connected {
+            Ok(monitor) => Some(monitor),
+            // Frozen, perhaps: it holds the disk all the same, and can still be killed.
+            Err(error) => {
+                let pid = process.pid();
+                tracing::warn!(pid, %error, "a hypervisor of an earlier node does not answer");
+                None
+            }
+        };
+        // Whether one that came from another host may go on is not known here.
+        if let Some(monitor) = monitor.as_ref().filter(|_| !migration::is_awaiting(run_directory)) {
+            go_on(monitor).await;
+        }
+        let hold = self.options.confiner.resume(run_directory, name).await;
+        let vm = QemuVm::new(process, monitor, run_directory, hold);
+        Ok(Some(Arc::new(vm.with_image_tool(&self.options.image_tool))))
+    }
+
+    async fn weigh(&self, plan: &LaunchPlan, shares: Shares) {
+        self.options.confiner.weigh(&plan.run_directory, &plan.name(), shares).await;
+    }
+
+    fn expect_kind(&self, kind: &berth_model::availability::witness::MachineKind) {
+        self.clones.expect_kind(kind);
+    }
+
+    async fn close(&self) {
+        self.clones.close().await;
+    }
+
+    async fn open(&self, disk: &VolumeDisk) -> Result<Box<dyn OpenDisk>, LaunchError> {
+        Ok(Box::new(storage_daemon::open(&self.options, &self.jail, disk).await?))
+    }
+}
+
+/// A translated boot keeps one processor busy from end to end; more at once only make each later, and
+/// the last one miss its deadline. With the hardware's help it mostly waits.
+fn boots_at_once(accelerator: Accelerator) -> usize {
+    let processors = std::thread::available_parallelism().map_or(2, std::num::NonZero::get).max(2);
+    match accelerator {
+        Accelerator::Tcg | Accelerator::Simulated => processors,
+        Accelerator::Kvm => processors * 4,
+    }
+}
+
+/// The faster form of a kernel, if it can be had.
+async fn unpacked(options: &QemuOptions, vmlinuz: PathBuf) -> PathBuf {
+    let (source, state_directory) = (vmlinuz.clone(), options.state_directory.clone());
+    let made =
+        tokio::task::spawn_blocking(move || kernel_image::unpacked(&source, &state_directory));
+    match made.await.map_err(std::io::Error::other).and_then(|made| made) {
+        Ok(made) => made.unwrap_or(vmlinuz),
+        Err(error) => {
+            tracing::warn!(kernel = %vmlinuz.display(), %error, "cannot unpack the guest's kernel");
+            vmlinuz
+        }
+    }
+}
+
+fn asset(assets: &Path, what: &'static str, name: &str) -> Result<PathBuf, LaunchError> {
+    let path = assets.join(name);
+    if path.is_file() { Ok(path) } else { Err(LaunchError::AssetMissing { what, path }) }
+}
+
+/// Such as `7.2.22`.
+pub async fn version(program: &Path) -> Result<String, LaunchError> {
+    let said = program::output(program, "qemu-system-x86", ["--version"]).await?;
+    let said = String::from_utf8_lossy(&said);
+    // `QEMU emulator version 7.2.22 (Debian …)`
+    let version = said.split_whitespace().nth(3).unwrap_or("of unknown version");
+    Ok(version.to_owned())
+}
+
+/// The newest versioned q35, which is what a bare `q35` stands for today.
+async fn newest_q35(program: &Path) -> Result<String, LaunchError> {
+    let said = program::output(program, "qemu-system-x86", ["-machine", "help"]).await?;
+    let said = String::from_utf8_lossy(&said);
+    alias_of_q35(&said).ok_or_else(|| LaunchError::ProgramFailed {
+        program: program.display().to_string(),
+        last_words: "it knows no machine type q35".to_owned(),
+    })
+}
+
+fn alias_of_q35(help: &str) -> Option<String> {
+    help.lines()
+        .find(|line| line.split_whitespace().next() == Some("q35"))
+        .and_then(|line| line.split_once("(alias of "))
+        .and_then(|(_, rest)| rest.split_once(')'))
+        .map(|(name, _)| name.to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_machine_type_is_the_pinned_one() {
+        let help = "Supported machines are:\n\
+                    pc                   Standard PC (i440FX) (alias of pc-i440fx-7.2)\n\
+                    q35                  Standard PC (Q35 + ICH9, 2009) (alias of pc-q35-7.2)\n\
+                    pc-q35-7.2           Standard PC (Q35 + ICH9, 2009)\n";
+        assert_eq!(alias_of_q35(help).as_deref(), Some("pc-q35-7.2"));
+        assert_eq!(alias_of_q35("pc  Standard PC (alias of pc-i440fx-7.2)"), None);
+    }
+
+    #[tokio::test]
+    async fn a_missing_kernel_is_named_with_what_to_do() {
+        let directory = tempfile::tempdir().unwrap();
+        let options = QemuOptions::new(directory.path().into(), directory.path().into());
+        let text = Qemu::open(options).await.unwrap_err().to_string();
+        let path = directory.path().join("vmlinuz");
+        assert!(text.contains(&path.display().to_string()), "{text}");
+        assert!(text.contains("berth assets"), "{text}");
+    }
+}

@@ -1,0 +1,113 @@
+//! Disks on NFS, for a QEMU that runs as a user of its own.
+//!
+//! NFS 4.2 checks `fallocate` against the caller, not against whoever opened the file, and qcow2 calls it for
+//! ordinary writes. So writable disks on NFS belong to [`GROUP`], which all jailed QEMU processes have. That gives a
+//! process nothing but the files that it was handed open for writing: its root directory has no path to a disk.
+
+use super::jail::GROUP;
+use rustix::fs::{FallocateFlags, fallocate, fstatfs, statfs};
+use rustix::io::Errno;
+use rustix::process::{Gid, Uid, geteuid};
+use rustix::thread::{set_thread_gid, set_thread_groups, set_thread_uid};
+use std::fs::{self, File, Permissions};
+use std::io;
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, fchown};
+use std::path::Path;
+
+const NFS_SUPER_MAGIC: i64 = 0x6969;
+const GROUP_READ_WRITE: u32 = 0o060;
+
+/// Whether `path` is on NFS. Blocks.
+pub fn holds(path: &Path) -> bool {
+    statfs(path).is_ok_and(|about| about.f_type == NFS_SUPER_MAGIC)
+}
+
+/// Lets a jailed QEMU write the disk at `path`, if that is on NFS. Blocks.
+pub fn share(path: &Path) -> io::Result<()> {
+    if !geteuid().is_root() || !holds(path) || give_to_group(&File::open(path)?).is_ok() {
+        return Ok(());
+    }
+    // Root is squashed. That does no harm before NFS 4.2, or if everybody is.
+    check_writes(path.parent().unwrap_or(path))
+}
+
+/// Fails if a jailed QEMU could not write a disk in `directory`. Blocks.
+pub fn check_writes(directory: &Path) -> io::Result<()> {
+    let path = directory.join(format!(".probe-{}", berth_node_base::randomness::word()));
+    let file = File::create_new(&path)?;
+    let is_refused = geteuid().is_root() && fstatfs(&file)?.f_type == NFS_SUPER_MAGIC && {
+        // The allocation shows whether it had to work.
+        let _ = give_to_group(&file);
+        matches!(allocate_as_jailed(&file), Err(Errno::ACCESS | Errno::PERM))
+    };
+    drop(file);
+    fs::remove_file(&path)?;
+    if is_refused {
+        let advice = "the NFS server does not let QEMU's user write; export with no_root_squash, \
+                      or mount with vers=4.1";
+        return Err(io::Error::new(io::ErrorKind::PermissionDenied, advice));
+    }
+    Ok(())
+}
+
+fn give_to_group(file: &File) -> io::Result<()> {
+    let metadata = file.metadata()?;
+    if metadata.gid() != GROUP {
+        fchown(file, None, Some(GROUP))?;
+    }
+    if metadata.mode() & GROUP_READ_WRITE != GROUP_READ_WRITE {
+        file.set_permissions(Permissions::from_mode(metadata.mode() | GROUP_READ_WRITE))?;
+    }
+    Ok(())
+}
+
+/// On a thread that ends with it. A node that cannot change its user runs QEMU as itself.
+fn allocate_as_jailed(file: &File) -> Result<(), Errno> {
+    let allocate = || {
+        let changed = set_thread_groups(&[])
+            .and_then(|()| set_thread_gid(Gid::from_raw(GROUP)))
+            .and_then(|()| set_thread_uid(Uid::from_raw(GROUP)));
+        changed.map_or(Ok(()), |()| fallocate(file, FallocateFlags::empty(), 0, 4096))
+    };
+    std::thread::scope(|scope| scope.spawn(allocate).join()).unwrap_or(Ok(()))
+}
+
+/// Whether `path` exists, also if this host has looked for it before another host made it. NFS remembers
+/// missing names until their directory is opened. Blocks.
+pub fn exists(path: &Path) -> bool {
+    // `images/<digest>/<format>/base.squashfs`
+    const DEPTH: usize = 3;
+    path.exists() || {
+        let directories: Vec<&Path> = path.ancestors().skip(1).take(DEPTH).collect();
+        directories.into_iter().rev().all(|directory| File::open(directory).is_ok())
+            && path.exists()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_disk_keeps_its_owner_and_a_local_one_its_group_too() {
+        let disk = tempfile::NamedTempFile::new().unwrap();
+        let access = || {
+            let metadata = disk.as_file().metadata().unwrap();
+            (metadata.uid(), metadata.gid(), metadata.mode() & 0o777)
+        };
+        let before = access();
+        share(disk.path()).unwrap();
+        assert_eq!(access(), before);
+        let given = give_to_group(disk.as_file()).map(|()| access()).ok();
+        assert_eq!(given, geteuid().is_root().then_some((before.0, GROUP, 0o660)));
+    }
+
+    #[test]
+    fn a_check_leaves_no_file_and_the_process_its_user() {
+        let (directory, user) = (tempfile::tempdir().unwrap(), geteuid());
+        check_writes(directory.path()).unwrap();
+        assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 0);
+        allocate_as_jailed(&tempfile::tempfile().unwrap()).unwrap();
+        assert_eq!(geteuid(), user);
+    }
+}

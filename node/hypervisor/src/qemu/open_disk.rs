@@ -1,0 +1,394 @@
+//! Disks of volumes that a QEMU process has open: a machine's, or one of `qemu-storage-daemon`, which has no
+//! guest.
+//!
+//! ```text
+//!  a guest writes it:  disk ◄── guest
+//!                       │ what is overwritten is copied first
+//!                       ▼
+//!                      scratch, over the disk ──► export ──► NBD socket
+//!  nobody writes it:   disk ────────────────────► export ──► NBD socket
+//! ```
+//! Promises: whatever an earlier node began here is ended by `hide` and `end_mirror`, and each step may be done
+//! twice. A scratch that cannot be written costs the backup, never a guest's write.
+//! Does not: keep two jobs of one disk apart.
+
+use super::block_node::{self, Mirror, MirrorState, Node, SINCE};
+use super::nbd::Client;
+use super::qmp::{Command, Monitor};
+use super::storage_daemon::Daemon;
+use super::{command_line, delta, direct, program, sockets};
+use crate::disk::{MIRROR, PIECE};
+use crate::{LaunchError, MonitorError, OpenDisk, Shown};
+use berth_model::{Bytes, VolumeSnapshot};
+use serde_json::{Value, json};
+use std::collections::BTreeMap;
+use std::ffi::OsStr;
+use std::fs::File;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::Mutex;
+
+/// In the run directory: where a machine's scratches lie, as a link.
+const SPOOL: &str = "spool";
+/// How often a mirror's progress is told.
+const TELL: Duration = Duration::from_secs(1);
+
+#[derive(Debug)]
+pub struct QemuDisk {
+    pub monitor: Monitor,
+    pub run_directory: PathBuf,
+    /// The volume's serial number.
+    pub serial: String,
+    /// Held by whoever starts the process's NBD server, which all of its disks share.
+    pub server: Arc<Mutex<()>>,
+    pub process: Process,
+}
+
+/// Who has the disk open.
+#[derive(Debug)]
+pub enum Process {
+    Machine { image_tool: PathBuf },
+    Daemon(Box<Daemon>),
+}
+
+#[async_trait::async_trait]
+impl OpenDisk for QemuDisk {
+    async fn snapshots(&self) -> Result<Vec<VolumeSnapshot>, MonitorError> {
+        Ok(self.node().await?.snapshots)
+    }
+
+    async fn take_snapshot(&self, name: &str) -> Result<(), MonitorError> {
+        self.snapshot("blockdev-snapshot-internal-sync", name, false).await
+    }
+
+    async fn drop_snapshot(&self, name: &str) -> Result<(), MonitorError> {
+        self.snapshot("blockdev-snapshot-delete-internal-sync", name, true).await
+    }
+
+    async fn marks(&self) -> Result<BTreeMap<String, bool>, MonitorError> {
+        let mut marks = self.node().await?.bitmaps;
+        marks.remove(SINCE);
+        Ok(marks)
+    }
+
+    async fn show(&self, mark: &str, base: Option<&str>) -> Result<Box<dyn Shown>, LaunchError> {
+        let node = self.node().await.map_err(LaunchError::Monitor)?;
+        let name = block_node::shown(&self.serial);
+        let mut exported = node.name.clone();
+        let mut actions = Vec::new();
+        if !node.read_only {
+            actions = self.mark(&node, mark, base).await.map_err(LaunchError::Monitor)?;
+        }
+        if let (Process::Machine { image_tool }, false) = (&self.process, node.read_only) {
+            self.add_scratch(image_tool, &node, &name).await?;
+            let backup =
+                json!({ "job-id": name, "device": node.name, "target": name, "sync": "none" });
+            actions.push(json!({ "type": "blockdev-backup", "data": backup }));
+            exported.clone_from(&name);
+        }
+        self.serve().await?;
+        let since = base.map(|base| if node.read_only { base } else { SINCE });
+        let bitmaps: Vec<Value> =
+            since.iter().map(|since| json!({ "node": node.name, "name": since })).collect();
+        let export = json!({
+            "type": "nbd", "id": name, "node-name": exported, "name": name, "bitmaps": bitmaps,
+        });
+        let show = async {
+            if !actions.is_empty() {
+                self.monitor.execute("transaction", json!({ "actions": actions })).await?;
+            }
+            self.monitor.execute("block-export-add", export).await
+        };
+        show.await.map_err(LaunchError::Monitor)?;
+        let connected = async {
+            let stream = sockets::connect(&self.run_directory, sockets::SHOWN).await?;
+            Client::open(stream, &name, since).await
+        };
+        let shown = connected.await.map_err(LaunchError::io("read", &self.run_directory))?;
+        Ok(Box::new(shown))
+    }
+
+    async fn hide(&self, marks: &[String]) -> Result<(), MonitorError> {
+        block_node::end(&self.monitor, &block_node::shown(&self.serial)).await?;
+        let node = self.node().await?;
+        if !node.read_only {
+            let marks: Vec<&str> = marks.iter().map(String::as_str).chain([SINCE]).collect();
+            node.forget(&self.monitor, &marks).await?;
+        }
+        self.release().await
+    }
+
+    async fn mirror(
+        &self,
+        target: &Path,
+        tell: &(dyn Fn(Bytes, Bytes) + Send + Sync),
+    ) -> Result<(), LaunchError> {
+        let Process::Machine { image_tool } = &self.process else {
+            let reason = "no guest has the disk, so its file can be copied".to_owned();
+            let command = MIRROR.to_owned();
+            return Err(LaunchError::Monitor(MonitorError::Refused { command, reason }));
+        };
+        let node = self.node().await.map_err(LaunchError::Monitor)?;
+        let copy = node.copy(&self.serial);
+        new_disk(image_tool, target, node.size).await?;
+        crate::disk_links::mirror_begins(&self.run_directory, &self.serial, target)
+            .map_err(LaunchError::io("tell the keeper in", &self.run_directory))?;
+        let (file, direct) = direct::open(target, true).await?;
+        let begin = async {
+            let path = self.monitor.give(&copy, file).await?;
+            let content = command_line::volumes::content_of(&copy, true, path.as_ref(), direct);
+            self.monitor.execute("blockdev-add", content).await?;
+            let arguments = json!({
+                "job-id": self.serial, "device": node.name, "target": copy, "sync": "full",
+                "copy-mode": "write-blocking", "auto-dismiss": false,
+            });
+            self.monitor.execute(MIRROR, arguments).await
+        };
+        begin.await.map_err(LaunchError::Monitor)?;
+        loop {
+            let mirror = Mirror::find(&self.monitor, &self.serial).await;
+            let Some(mirror) = mirror.map_err(LaunchError::Monitor)? else {
+                return Err(LaunchError::Monitor(broke_off(None)));
+            };
+            tell(mirror.done, mirror.all);
+            match mirror.state {
+                MirrorState::Copying => tokio::time::sleep(TELL).await,
+                MirrorState::InStep => return Ok(()),
+                MirrorState::Over { error: Some(error) } if error.contains("No space left") => {
+                    return Err(LaunchError::DatastoreFull(target.to_owned()));
+                }
+                MirrorState::Over { error } => {
+                    return Err(LaunchError::Monitor(broke_off(error)));
+                }
+            }
+        }
+    }
+
+    async fn halt(&self) -> Result<(), MonitorError> {
+        if let Process::Daemon(_) = self.process {
+            return Ok(());
+        }
+        self.monitor.execute("stop", Value::Null).await?;
+        match Mirror::find(&self.monitor, &self.serial).await?.map(|mirror| mirror.state) {
+            Some(MirrorState::InStep) => Ok(()),
+            Some(MirrorState::Copying) => Err(broke_off(None)),
+            Some(MirrorState::Over { error }) => Err(broke_off(error)),
+            None => {
+                // Without a mirror `end_mirror` would not let the guest go on.
+                self.monitor.execute("cont", Value::Null).await?;
+                Err(broke_off(None))
+            }
+        }
+    }
+
+    async fn end_mirror(&self, with_copy: bool) -> Result<(), MonitorError> {
+        if let Process::Daemon(_) = self.process {
+            return Ok(());
+        }
+        if let Some(mirror) = Mirror::find(&self.monitor, &self.serial).await? {
+            match mirror.state {
+                MirrorState::Over { .. } => {}
+                MirrorState::Copying | MirrorState::InStep if with_copy => {
+                    self.hand_marks_over().await?;
+                    self.monitor.execute("job-complete", json!({ "id": self.serial })).await?;
+                }
+                MirrorState::Copying | MirrorState::InStep => {
+                    let arguments = json!({ "device": self.serial, "force": true });
+                    self.monitor.execute("block-job-cancel", arguments).await?;
+                }
+            }
+            let error = Mirror::over(&self.monitor, &self.serial).await?;
+            if with_copy && error.is_some() {
+                // The guest stays halted: what it wrote from now on would be in the old disk alone.
+                return Err(broke_off(error));
+            }
+            crate::disk_links::mirror_ends(&self.run_directory, &self.serial, with_copy);
+            // The job is dismissed last, for it tells the next node that the guest is still to go on.
+            if self.monitor.status().await? == "paused" {
+                self.monitor.execute("cont", Value::Null).await?;
+            }
+            self.monitor.execute("job-dismiss", json!({ "id": self.serial })).await?;
+        }
+        // Of a mirror that never began.
+        crate::disk_links::mirror_ends(&self.run_directory, &self.serial, false);
+        let other = self.node().await?.copy(&self.serial);
+        block_node::end(&self.monitor, &other).await?;
+        self.release().await
+    }
+
+    async fn close(&self) {
+        if let Process::Daemon(daemon) = &self.process {
+            daemon.close().await;
+        }
+    }
+}
+
+impl QemuDisk {
+    async fn node(&self) -> Result<Node, MonitorError> {
+        Node::of(&self.monitor, &self.serial).await
+    }
+
+    /// Has a snapshot taken or dropped, if it is there or not.
+    async fn snapshot(&self, command: &str, name: &str, there: bool) -> Result<(), MonitorError> {
+        let node = self.node().await?;
+        if node.snapshots.iter().any(|snapshot| snapshot.name == name) == there {
+            let arguments = json!({ "device": node.name, "name": name });
+            self.monitor.execute(command, arguments).await?;
+        }
+        Ok(())
+    }
+
+    /// What sets a mark, and keeps what changed since `base` as it is now.
+    async fn mark(
+        &self,
+        node: &Node,
+        mark: &str,
+        base: Option<&str>,
+    ) -> Result<Vec<Value>, MonitorError> {
+        let action = |name: &str, data: Value| json!({ "type": name, "data": data });
+        let mut actions = Vec::new();
+        if let Some(base) = base {
+            let since = json!({
+                "node": node.name, "name": SINCE, "granularity": PIECE, "disabled": true,
+            });
+            actions.push(action("block-dirty-bitmap-add", since));
+            let merge = json!({ "node": node.name, "target": SINCE, "bitmaps": [base] });
+            actions.push(action("block-dirty-bitmap-merge", merge));
+        }
+        if node.bitmaps.get(mark) == Some(&true) {
+            // It may be the base as well.
+            let clear = json!({ "node": node.name, "name": mark });
+            actions.push(action("block-dirty-bitmap-clear", clear));
+        } else {
+            node.forget(&self.monitor, &[mark]).await?;
+            let set = json!({
+                "node": node.name, "name": mark, "granularity": PIECE, "persistent": true,
+            });
+            actions.push(action("block-dirty-bitmap-add", set));
+        }
+        Ok(actions)
+    }
+
+    /// Gives the machine a disk that shows what is in `node` until something else is written to it. Its file has
+    /// no name, so it goes with the machine at the latest.
+    async fn add_scratch(
+        &self,
+        image_tool: &Path,
+        node: &Node,
+        name: &str,
+    ) -> Result<(), LaunchError> {
+        let spool = self.run_directory.join(SPOOL);
+        let path = spool.join(format!("scratch-{}", berth_node_base::randomness::word()));
+        let file = new_disk(image_tool, &path, node.size).await;
+        let removed = tokio::fs::remove_file(&path).await;
+        let file = file?;
+        removed.map_err(LaunchError::io("remove", &path))?;
+        let add = async {
+            let path = self.monitor.give(name, file).await?;
+            // In the cache, for the guest waits while what it overwrites is copied.
+            let mut content = command_line::volumes::content_of(name, true, path.as_ref(), false);
+            content["backing"] = node.name.as_str().into();
+            self.monitor.execute("blockdev-add", content).await
+        };
+        add.await.map(drop).map_err(LaunchError::Monitor)
+    }
+
+    /// Has the process listen for whoever reads what it shows. It goes on with that until its end.
+    async fn serve(&self) -> Result<(), LaunchError> {
+        let directory = &self.run_directory;
+        let _turn = self.server.lock().await;
+        if sockets::connect(directory, sockets::SHOWN).await.is_ok() {
+            return Ok(());
+        }
+        let mut commands = Vec::new();
+        let address = match self.process {
+            Process::Machine { .. } => {
+                let listener = sockets::listen(directory, sockets::SHOWN);
+                let listener = listener.map_err(LaunchError::io("listen in", directory))?;
+                commands.push(Command::lend(sockets::SHOWN, listener));
+                json!({ "type": "fd", "data": { "str": sockets::SHOWN } })
+            }
+            // It stands in its run directory.
+            Process::Daemon(_) => json!({ "type": "unix", "data": { "path": sockets::SHOWN } }),
+        };
+        commands.push(Command::new("nbd-server-start", json!({ "addr": address })));
+        self.monitor.execute_all(commands).await.map_err(LaunchError::Monitor)
+    }
+
+    /// Gives the copy the good marks of the disk.
+    async fn hand_marks_over(&self) -> Result<(), MonitorError> {
+        let node = self.node().await?;
+        let copy = Node::of_copy(&self.monitor, &node.copy(&self.serial)).await?;
+        for (mark, good) in &node.bitmaps {
+            if !good {
+                continue;
+            }
+            if !copy.bitmaps.contains_key(mark) {
+                let set = json!({
+                    "node": copy.name, "name": mark, "granularity": PIECE, "persistent": true,
+                });
+                self.monitor.execute("block-dirty-bitmap-add", set).await?;
+            }
+            let from = json!({ "node": node.name, "name": mark });
+            let merge = json!({ "node": copy.name, "target": mark, "bitmaps": [from] });
+            self.monitor.execute("block-dirty-bitmap-merge", merge).await?;
+        }
+        Ok(())
+    }
+
+    /// A daemon is given no files.
+    async fn release(&self) -> Result<(), MonitorError> {
+        match self.process {
+            Process::Machine { .. } => block_node::release(&self.monitor, &self.serial).await,
+            Process::Daemon(_) => Ok(()),
+        }
+    }
+}
+
+/// Has a machine that halted because a disk could not be written try it again. That disk may be a backup's
+/// scratch, so backups end first.
+pub async fn unstall(monitor: &Monitor) -> Result<(), MonitorError> {
+    let shown = block_node::all_shown(monitor).await?;
+    for serial in &shown {
+        tracing::warn!(disk = %serial, "a backup is broken off, for its machine could not write");
+        block_node::end(monitor, &block_node::shown(serial)).await?;
+    }
+    monitor.execute("cont", Value::Null).await?;
+    for serial in &shown {
+        block_node::release(monitor, serial).await?;
+    }
+    Ok(())
+}
+
+/// Tells whoever finds the machine later where its scratches are to lie: beside its own disk, for that datastore
+/// is reached as long as it runs.
+pub async fn link_spool(datastore: &Path, run_directory: &Path) -> Result<(), LaunchError> {
+    let (spool, link) = (datastore.join("spool"), run_directory.join(SPOOL));
+    let made = tokio::fs::create_dir_all(&spool).await;
+    made.map_err(LaunchError::io("make directory", &spool))?;
+    match tokio::fs::symlink(&spool, &link).await {
+        Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
+            Err(LaunchError::io("make", &link)(error))
+        }
+        Ok(()) | Err(_) => Ok(()),
+    }
+}
+
+/// An empty one of its own, open for writing.
+async fn new_disk(image_tool: &Path, path: &Path, size: Bytes) -> Result<File, LaunchError> {
+    let size = size.0.to_string();
+    let words = ["create", "-q", "-f", "qcow2"].map(OsStr::new);
+    let words = words.into_iter().chain([path.as_os_str(), size.as_ref()]);
+    let made = program::output(image_tool, "qemu-utils", words).await;
+    made.map_err(|error| delta::full(error, path))?;
+    super::start::share(vec![path.to_owned()]).await?;
+    let file = tokio::fs::File::options().read(true).write(true).open(path).await;
+    Ok(file.map_err(LaunchError::io("open", path))?.into_std().await)
+}
+
+fn broke_off(error: Option<String>) -> MonitorError {
+    let reason = error.unwrap_or_else(|| "the copy is not complete".to_owned());
+    MonitorError::Refused { command: MIRROR.to_owned(), reason }
+}

@@ -1,0 +1,105 @@
+//! What an operator decides about QEMU on a host.
+
+use super::super::{Deadlines, LaunchError};
+use super::clones::ClonesOptions;
+use super::command_line::UserNetwork;
+use super::confinement::Confiner;
+use super::delta;
+use super::jail::Jail;
+use berth_model::Bytes;
+use berth_node_base::syslog::SyslogOptions;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+/// What an operator decides about QEMU on a host.
+#[derive(Clone, Debug)]
+pub struct QemuOptions {
+    pub program: PathBuf,
+    pub image_tool: PathBuf,
+    /// `qemu-storage-daemon`.
+    pub storage_daemon: PathBuf,
+    /// `mkfs.ext4`.
+    pub format_tool: PathBuf,
+    /// Holds `vmlinuz`, `initramfs.img` and `modules/`.
+    pub assets: PathBuf,
+    /// Keeps what the probe found.
+    pub state_directory: PathBuf,
+    pub accelerator: AcceleratorChoice,
+    pub user_network: UserNetwork,
+    /// Machines on networks get taps, which the kernel connects, and no sockets to the switch.
+    pub taps: bool,
+    pub deadlines: Deadlines,
+    /// Most bytes of output in the log of one run.
+    pub log_limit: Bytes,
+    pub syslog: SyslogOptions,
+    pub confiner: Confiner,
+    pub clones: ClonesOptions,
+    /// A node that is root runs QEMU also where it cannot set up all of the jail.
+    pub allow_unconfined: bool,
+}
+
+impl QemuOptions {
+    /// Defaults for a host whose guests' kernel lies in `assets`.
+    pub fn new(assets: PathBuf, state_directory: PathBuf) -> Self {
+        let clones = ClonesOptions {
+            templates: state_directory.join("templates"),
+            spares: state_directory.join("run/spares"),
+            limits: None,
+            usual: None,
+            metrics: berth_metrics::clones::CloneMetrics::default(),
+        };
+        Self {
+            program: "qemu-system-x86_64".into(),
+            image_tool: "qemu-img".into(),
+            storage_daemon: "qemu-storage-daemon".into(),
+            format_tool: "mkfs.ext4".into(),
+            assets,
+            state_directory,
+            accelerator: AcceleratorChoice::Probe,
+            user_network: UserNetwork::Open,
+            taps: false,
+            deadlines: Deadlines::default(),
+            log_limit: Bytes::gib(1),
+            syslog: SyslogOptions::default(),
+            confiner: Confiner::without_groups(),
+            clones,
+            allow_unconfined: false,
+        }
+    }
+}
+
+impl QemuOptions {
+    pub(super) fn jail(&self, version: &str) -> Result<Jail, LaunchError> {
+        let jail = Jail::build(self.run_directory(), version, self.taps, self.allow_unconfined);
+        jail.map_err(LaunchError::Unconfined)
+    }
+
+    /// How long a QEMU that was just started may take to answer on its monitor.
+    pub(super) fn monitor_timeout(&self) -> Duration {
+        super::MONITOR_LIMIT.max(self.deadlines.boot / 6)
+    }
+
+    /// Where run directories lie, among others.
+    pub(super) fn run_directory(&self) -> &Path {
+        self.clones.spares.parent().unwrap_or(&self.state_directory)
+    }
+
+    pub(super) fn makers(&self) -> delta::Makers {
+        delta::Makers {
+            image_tool: self.image_tool.clone(),
+            format_tool: self.format_tool.clone(),
+            scratch: self.state_directory.clone(),
+        }
+    }
+}
+
+/// How the accelerator is chosen.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum AcceleratorChoice {
+    /// A guest is booted under KVM; if it does not come up in time, guests are translated.
+    #[default]
+    Probe,
+    Kvm,
+    Tcg,
+}

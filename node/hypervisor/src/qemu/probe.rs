@@ -1,0 +1,230 @@
+//! Whether KVM really runs a guest here: a device file proves nothing, so one is booted.
+//!
+//! Promises: the answer comes within a few seconds; a guest that hangs is ended; the answer is kept
+//! for this boot of the machine and this QEMU, kernel and agent, and asked for anew when one changes; a no
+//! is kept only once it was heard twice, as a busy machine may miss the limit. Does not: tell why KVM does
+//! not work.
+
+use super::command_line::{self, Machine, Uplink};
+use super::confinement::Hold;
+use super::jail::Jail;
+use super::{QemuOptions, launch, process};
+use crate::RunningVm as _;
+use berth_model::cluster::host::Accelerator;
+use berth_model::guest::{GuestToHost, PROTOCOL_MAX, PROTOCOL_MIN};
+use berth_wire::channel::{Endpoint, TO_HOST_MESSAGE_MAX};
+use serde::{Deserialize, Serialize};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+/// With the hardware's help the agent answers in well under one second. A longer boot deadline makes it longer.
+const LIMIT: Duration = Duration::from_secs(5);
+const FILE: &str = "accelerator.json";
+/// So many probes fail before KVM counts as broken.
+const FAILURES: u32 = 2;
+
+/// What was found, and what it holds for.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Finding {
+    #[serde(flatten)]
+    grounds: Grounds,
+    accelerator: Accelerator,
+    /// Probes on the same grounds under which no guest came up.
+    #[serde(default)]
+    failures: u32,
+}
+
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Grounds {
+    boot_id: String,
+    hypervisor: String,
+    kernel: Stamp,
+    initramfs: Stamp,
+}
+
+impl Finding {
+    /// With what the next probe finds on `grounds`.
+    fn next(before: Option<Finding>, grounds: Grounds, works: bool) -> Finding {
+        if works {
+            return Finding { grounds, accelerator: Accelerator::Kvm, failures: 0 };
+        }
+        let before = before.filter(|before| before.grounds == grounds);
+        let failures = before.map_or(0, |before| before.failures) + 1;
+        Finding { grounds, accelerator: Accelerator::Tcg, failures }
+    }
+
+    /// What needs no probe on `grounds`.
+    fn decided(&self, grounds: &Grounds) -> Option<Accelerator> {
+        let sure = self.accelerator == Accelerator::Kvm || self.failures >= FAILURES;
+        (sure && self.grounds == *grounds).then_some(self.accelerator)
+    }
+}
+
+/// Changes whenever a file does.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Stamp {
+    length: u64,
+    modified_ns: i64,
+    modified_s: i64,
+}
+
+pub async fn accelerator(
+    options: &QemuOptions,
+    machine: &Machine,
+    jail: &Jail,
+    version: &str,
+) -> Accelerator {
+    if std::fs::File::options().read(true).write(true).open("/dev/kvm").is_err() {
+        return Accelerator::Tcg;
+    }
+    let file = options.state_directory.join(FILE);
+    let grounds = Grounds {
+        boot_id: process::boot_id().unwrap_or_default(),
+        hypervisor: format!("{version} {}", machine.machine_type),
+        kernel: stamp(&machine.kernel),
+        initramfs: stamp(&machine.initramfs),
+    };
+    let before = kept(&file);
+    let decided = before.as_ref().and_then(|before| before.decided(&grounds));
+    let accelerator = match decided {
+        Some(accelerator) => accelerator,
+        None => {
+            let works = boots_under_kvm(options, machine, jail).await;
+            let finding = Finding::next(before, grounds, works);
+            if let Err(error) = keep(&file, &finding) {
+                // It costs a few seconds at the next start, no more.
+                tracing::warn!(file = %file.display(), %error, "cannot keep what the probe found");
+            }
+            finding.accelerator
+        }
+    };
+    if accelerator == Accelerator::Tcg {
+        tracing::warn!(
+            file = %file.display(),
+            "no guest came up under KVM here, so guests are translated, which is much slower; to have it \
+             tried again, delete the file and restart the node, or set `accelerator = \"kvm\"`"
+        );
+    }
+    accelerator
+}
+
+async fn boots_under_kvm(options: &QemuOptions, machine: &Machine, jail: &Jail) -> bool {
+    let run_directory =
+        options.state_directory.join(format!("probe.{}", berth_node_base::randomness::word()));
+    let answered = async {
+        std::fs::create_dir_all(&run_directory).ok()?;
+        let machine = Machine { accelerator: Accelerator::Kvm, ..machine.clone() };
+        let entrance = jail.entrance(machine.user_network, Uplink::None, Default::default());
+        let words = |listeners| {
+            let mut words = command_line::probe_words(&machine, listeners);
+            jail.enter(&mut words);
+            words
+        };
+        let (confined, limit) =
+            ((entrance, Hold::default()), LIMIT.max(options.deadlines.boot / 12));
+        let vm =
+            launch(&options.program, &run_directory, limit, confined, vec![], words).await.ok()?;
+        let heard = tokio::time::timeout(limit, agent_answers(&vm)).await.is_ok_and(|heard| heard);
+        vm.power_off().await;
+        vm.ended().await;
+        heard.then_some(())
+    };
+    let works = answered.await.is_some();
+    if let Err(error) = std::fs::remove_dir_all(&run_directory) {
+        tracing::warn!(directory = %run_directory.display(), %error, "cannot remove");
+    }
+    works
+}
+
+async fn agent_answers(vm: &super::QemuVm) -> bool {
+    let Ok(mut stream) = vm.guest_link().await else { return false };
+    let mut endpoint = Endpoint::host(PROTOCOL_MIN..=PROTOCOL_MAX);
+    endpoint.reconnected(rand::random());
+    let mut buffer = vec![0; 16 << 10];
+    loop {
+        let outgoing = endpoint.outgoing();
+        let length = outgoing.len();
+        if stream.write_all(outgoing).await.is_err() {
+            return false;
+        }
+        endpoint.written(length);
+        match stream.read(&mut buffer).await {
+            Ok(count @ 1..) if endpoint.receive(&buffer[..count]).is_ok() => {}
+            Ok(_) | Err(_) => return false,
+        }
+        while let Some(message) = endpoint.pop() {
+            let message = berth_wire::codec::decode(&message, TO_HOST_MESSAGE_MAX);
+            if matches!(message, Ok(GuestToHost::Ready { .. })) {
+                return true;
+            }
+        }
+    }
+}
+
+fn stamp(path: &Path) -> Stamp {
+    use std::os::unix::fs::MetadataExt as _;
+    match std::fs::metadata(path) {
+        Ok(metadata) => Stamp {
+            length: metadata.len(),
+            modified_s: metadata.mtime(),
+            modified_ns: metadata.mtime_nsec(),
+        },
+        Err(_) => Stamp { length: 0, modified_s: 0, modified_ns: 0 },
+    }
+}
+
+fn kept(file: &Path) -> Option<Finding> {
+    serde_json::from_slice(&std::fs::read(file).ok()?).ok()
+}
+
+fn keep(file: &PathBuf, finding: &Finding) -> std::io::Result<()> {
+    std::fs::write(file, serde_json::to_vec_pretty(finding)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn grounds(boot: &str) -> Grounds {
+        Grounds {
+            boot_id: boot.to_owned(),
+            hypervisor: "7.2".to_owned(),
+            kernel: stamp(Path::new("/proc/self/exe")),
+            initramfs: stamp(Path::new("/none")),
+        }
+    }
+
+    #[test]
+    fn a_finding_is_kept_until_something_changes() {
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join(FILE);
+        assert_eq!(kept(&file), None);
+        keep(&file, &Finding::next(None, grounds("a"), true)).unwrap();
+        let kept = kept(&file).unwrap();
+        assert_eq!(kept.decided(&grounds("a")), Some(Accelerator::Kvm));
+        assert_eq!(kept.decided(&grounds("b")), None);
+    }
+
+    #[test]
+    fn one_guest_that_did_not_come_up_in_time_decides_nothing() {
+        let first = Finding::next(None, grounds("a"), false);
+        assert_eq!((first.accelerator, first.decided(&grounds("a"))), (Accelerator::Tcg, None));
+        let second = Finding::next(Some(first), grounds("a"), false);
+        assert_eq!(second.decided(&grounds("a")), Some(Accelerator::Tcg));
+        // It is another machine, as far as anybody knows.
+        let other = Finding::next(Some(second), grounds("b"), false);
+        assert_eq!(other.decided(&grounds("b")), None);
+        let works = Finding::next(Some(other), grounds("b"), true);
+        assert_eq!(works.decided(&grounds("b")), Some(Accelerator::Kvm));
+    }
+
+    #[test]
+    fn a_no_of_a_node_that_did_not_count_is_asked_for_again() {
+        let finding = Finding::next(None, grounds("a"), false);
+        let mut json = serde_json::to_value(&finding).unwrap();
+        json.as_object_mut().unwrap().remove("failures");
+        let before: Finding = serde_json::from_value(json).unwrap();
+        assert_eq!(before.decided(&grounds("a")), None);
+    }
+}

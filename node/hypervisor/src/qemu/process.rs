@@ -1,0 +1,463 @@
+//! The QEMU process: started so that it outlives the node, and found again after the node's restart.
+//!
+//! Promises: it is a session of its own with its output in files, so nothing of the node's end
+//! reaches it; its pid is in the run directory before its program is loaded, so a node that dies at
+//! any moment leaves nothing that cannot be found. It is recognised by boot id, pid and its own
+//! name on its command line (which holds container and epoch), so a pid that was given out again
+//! is never taken for it.
+//! Does not: speak to it.
+
+use super::confinement::Entrance;
+use rustix::process::{Pid, PidfdFlags, Signal, WaitId, WaitIdOptions};
+use rustix::thread::{CapabilitySet, CapabilitySets, capabilities};
+use std::ffi::OsString;
+use std::fs::{self, File};
+use std::io::{self, Write as _};
+use std::os::fd::{AsFd as _, AsRawFd as _, OwnedFd};
+use std::os::unix::process::CommandExt as _;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::time::Duration;
+use tokio::io::unix::AsyncFd;
+
+pub const PID_FILE: &str = "hypervisor.pid";
+/// What the process says on stdout and stderr.
+pub const WORDS_FILE: &str = "hypervisor.log";
+
+/// How nice a process is to others while nobody waits for it: it gets a tenth of what each of them does.
+const YIELDING: i32 = 10;
+/// Between attempts to say how nice a session is.
+const SAY_AGAIN: Duration = Duration::from_millis(50);
+/// Where memory runs out, the kernel ends it before all others.
+const FIRST_TO_GO: &str = "1000";
+
+/// Steps of a start that a child names to its parent.
+const JOIN: u8 = 1;
+const BIND: u8 = 2;
+const PART: u8 = 3;
+
+/// A process that is surely ours, dead or alive.
+#[derive(Debug)]
+pub struct Process {
+    pid: u32,
+    handle: AsyncFd<OwnedFd>,
+}
+
+/// Why no process was started.
+#[derive(Debug)]
+pub enum SpawnError {
+    /// It could not be held on the processors of its NUMA nodes.
+    Bind(io::Error),
+    /// It could not be put into its control group.
+    Join(io::Error),
+    /// It could not be given namespaces of its own.
+    Part(io::Error),
+    Io(io::Error),
+}
+
+impl From<io::Error> for SpawnError {
+    fn from(error: io::Error) -> SpawnError {
+        SpawnError::Io(error)
+    }
+}
+
+impl From<rustix::io::Errno> for SpawnError {
+    fn from(error: rustix::io::Errno) -> SpawnError {
+        SpawnError::Io(error.into())
+    }
+}
+
+/// Writes down how a process that was started here is named, where that is not the run directory's name.
+pub fn name(run_directory: &Path, name: &str) -> io::Result<()> {
+    let mut file = File::options().append(true).open(run_directory.join(PID_FILE))?;
+    file.write_all(format!("\n{name}\n").as_bytes())
+}
+
+/// The same open file, for a hypervisor to inherit: its number is above those that the hypervisor opens while it
+/// begins, which then do not depend on what the node has open.
+pub fn out_of_the_way(file: impl std::os::fd::AsFd) -> io::Result<OwnedFd> {
+    const LOWEST: i32 = 64;
+    Ok(rustix::io::fcntl_dupfd_cloexec(file, LOWEST)?)
+}
+
+/// Starts `program` with `run_directory` as working directory, where `entrance` puts it;
+/// `inherited` keep their numbers.
+pub fn spawn(
+    program: &Path,
+    words: &[OsString],
+    run_directory: &Path,
+    inherited: &[OwnedFd],
+    entrance: Entrance,
+) -> Result<Process, SpawnError> {
+    let output = File::options().append(true).create(true).open(run_directory.join(WORDS_FILE))?;
+    let mut pid_file = File::create(run_directory.join(PID_FILE))?;
+    writeln!(pid_file, "{}", boot_id()?)?;
+    let inherited: Vec<i32> = inherited.iter().map(|fd| fd.as_raw_fd()).collect();
+    let pid_fd = pid_file.as_raw_fd();
+
+    // What fails between fork and exec comes back as a number alone; the pipe says which step it was.
+    let flags = rustix::pipe::PipeFlags::CLOEXEC | rustix::pipe::PipeFlags::NONBLOCK;
+    let (failed, tell) = rustix::pipe::pipe_with(flags)?;
+
+    let mut command = Command::new(program);
+    command
+        .args(words)
+        .current_dir(run_directory)
+        .stdin(Stdio::null())
+        .stdout(output.try_clone()?)
+        .stderr(output);
+    let before_exec = move || {
+        for door in &entrance.doors {
+            if let Err(error) = rustix::io::write(door, b"0") {
+                rustix::io::write(&tell, &[JOIN])?;
+                return Err(error.into());
+            }
+        }
+        if let Some(processors) = &entrance.processors
+            && let Err(error) = rustix::thread::sched_setaffinity(None, processors)
+        {
+            rustix::io::write(&tell, &[BIND])?;
+            return Err(error.into());
+        }
+        if entrance.small_pages {
+            // Where the kernel refuses, it only takes more.
+            let _ = rustix::thread::disable_transparent_huge_pages(true);
+        }
+        if let Some(namespaces) = entrance.apart
+            && let Err(error) = super::jail::part(namespaces, entrance.null_mount.as_deref())
+        {
+            rustix::io::write(&tell, &[PART])?;
+            return Err(error.into());
+        }
+        if let Some(descriptor) = entrance.pretended_holes {
+            super::clones::giving_back::pretend_holes(descriptor)?;
+        }
+        rustix::process::setsid()?;
+        for fd in &inherited {
+            // SAFETY: the descriptors are open in the parent until `spawn` returns, so also here.
+            #[expect(unsafe_code, reason = "descriptors cross a fork as numbers")]
+            let fd = unsafe { std::os::fd::BorrowedFd::borrow_raw(*fd) };
+            rustix::io::fcntl_setfd(fd, rustix::io::FdFlags::empty())?;
+        }
+        // SAFETY: as above.
+        #[expect(unsafe_code, reason = "descriptors cross a fork as numbers")]
+        let pid_file = unsafe { std::os::fd::BorrowedFd::borrow_raw(pid_fd) };
+        let mut digits = [0; 10];
+        rustix::io::write(pid_file, decimal(std::process::id(), &mut digits))?;
+        if let Some(rights) = entrance.rights {
+            keep_only(rights)?;
+        }
+        Ok(())
+    };
+    // SAFETY: the closure makes system calls on its own stack and neither allocates nor locks.
+    #[expect(unsafe_code, reason = "a session and inherited descriptors need code before exec")]
+    unsafe {
+        command.pre_exec(before_exec);
+    }
+    let child = command.spawn().map_err(|error| {
+        let mut step = [0];
+        match rustix::io::read(&failed, &mut step) {
+            Ok(1) if step[0] == JOIN => SpawnError::Join(error),
+            Ok(1) if step[0] == BIND => SpawnError::Bind(error),
+            Ok(1) if step[0] == PART => SpawnError::Part(error),
+            Ok(_) | Err(_) => SpawnError::Io(error),
+        }
+    })?;
+    // Not waited for by pid but through the pidfd, as is a process that an earlier node started.
+    let process = Process::open(child.id())?;
+    // It must not inherit the node's protection from the OOM killer. Raising the score needs no right, and
+    // fails only if the process has ended.
+    let _ = process.matter();
+    Ok(process)
+}
+
+/// Has the calling thread, and every program that it starts, give up all other rights for good.
+fn keep_only(rights: CapabilitySet) -> rustix::io::Result<()> {
+    rustix::thread::set_no_new_privs(true)?;
+    // A node that is not root may lack them, and hands on only what can be inherited.
+    let kept = capabilities(None)?.permitted & rights;
+    let sets = CapabilitySets { effective: kept, permitted: kept, inheritable: kept };
+    rustix::thread::set_capabilities(None, sets)
+}
+
+/// The process that an earlier node started here under `name`, or that was given to this run directory, if
+/// it still lives.
+pub fn find(run_directory: &Path, name: &str) -> io::Result<Option<Process>> {
+    let Some((pid, handle)) = found(run_directory, name)? else { return Ok(None) };
+    Ok(Some(Process { pid, handle: berth_node_base::readiness::register(handle)? }))
+}
+
+/// Kills what [`find`] would find, and waits until it is gone if it is our child, which takes milliseconds;
+/// whether there was any.
+pub fn end_found(run_directory: &Path, name: &str) -> io::Result<bool> {
+    let Some((_, handle)) = found(run_directory, name)? else { return Ok(false) };
+    match rustix::process::pidfd_send_signal(&handle, Signal::KILL) {
+        Ok(()) | Err(rustix::io::Errno::SRCH) => {}
+        Err(error) => return Err(error.into()),
+    }
+    // Of an earlier node's process init takes care.
+    let _ = rustix::process::waitid(WaitId::PidFd(handle.as_fd()), WaitIdOptions::EXITED);
+    Ok(true)
+}
+
+/// As [`find`], without a runtime: its pid, and a pidfd.
+pub fn found(run_directory: &Path, name: &str) -> io::Result<Option<(u32, OwnedFd)>> {
+    let text = match std::fs::read_to_string(run_directory.join(PID_FILE)) {
+        Ok(text) => text,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        Err(error) => return Err(error),
+    };
+    let mut lines = text.lines();
+    if lines.next() != Some(boot_id()?.as_str()) {
+        return Ok(None);
+    }
+    let Some(pid) = lines.next().and_then(|line| line.parse::<u32>().ok()) else {
+        return Ok(None);
+    };
+    // One that was made ahead keeps the name that it was made under.
+    let name = lines.next().unwrap_or(name);
+    // The handle first: from then on the pid cannot come to mean another process unnoticed.
+    let handle = match handle_of(pid) {
+        Ok(handle) => handle,
+        // The other two: it is being reaped, or the number is a thread's by now.
+        Err(rustix::io::Errno::SRCH | rustix::io::Errno::INVAL | rustix::io::Errno::NOENT) => {
+            return Ok(None);
+        }
+        Err(error) => return Err(error.into()),
+    };
+    let command_line = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+    let ours = command_line.windows(name.len()).any(|window| window == name.as_bytes());
+    Ok(ours.then_some((pid, handle)))
+}
+
+impl Process {
+    fn open(pid: u32) -> io::Result<Process> {
+        Ok(Process { pid, handle: berth_node_base::readiness::register(handle_of(pid)?)? })
+    }
+
+    pub fn pid(&self) -> u32 {
+        self.pid
+    }
+
+    /// Waits until it is gone, and buries it if it is our child.
+    pub async fn ended(&self) {
+        // The only way that this fails is a runtime that shuts down.
+        if let Ok(mut ready) = self.handle.readable().await {
+            ready.retain_ready();
+        }
+        let options = WaitIdOptions::EXITED | WaitIdOptions::NOHANG;
+        // A process of an earlier node is not our child, and init buries it.
+        let _ = rustix::process::waitid(WaitId::PidFd(self.handle.get_ref().as_fd()), options);
+    }
+
+    /// Ends it at once, and waits for that.
+    pub async fn end(&self) {
+        if let Err(error) = self.signal(Signal::KILL) {
+            tracing::error!(pid = self.pid, %error, "cannot kill the hypervisor");
+        }
+        self.ended().await;
+    }
+
+    /// It leaves the processors to whatever somebody waits for.
+    pub fn yield_processors(&self) {
+        if let Err(error) = self.be_nice(YIELDING) {
+            tracing::debug!(pid = self.pid, %error, "a spare hypervisor disturbs others");
+        }
+    }
+
+    /// From now on it is as important as any other.
+    pub async fn stop_yielding(&self) -> io::Result<()> {
+        // Of nodes without all rights, the kernel hears ten a second in all.
+        while let Err(error) = self.be_nice(0) {
+            if error.kind() != io::ErrorKind::WouldBlock {
+                return Err(error);
+            }
+            tokio::time::sleep(SAY_AGAIN).await;
+        }
+        Ok(())
+    }
+
+    /// Where the kernel groups processes by session, a thread is nice only to those of its own, and it is the
+    /// session that is nice to others.
+    fn be_nice(&self, nice: i32) -> io::Result<()> {
+        use io::ErrorKind::{InvalidInput, NotFound, PermissionDenied};
+        // Who has not this right could not take it back.
+        if capabilities(None)?.effective.contains(CapabilitySet::SYS_NICE) {
+            for thread in fs::read_dir(format!("/proc/{}/task", self.pid))? {
+                let name = thread?.file_name();
+                let thread =
+                    name.to_str().and_then(|name| name.parse().ok()).and_then(Pid::from_raw);
+                // One that ended meanwhile disturbs nobody.
+                let _ = rustix::process::setpriority_process(thread, nice);
+            }
+        }
+        let session = File::options().write(true).open(session(self.pid));
+        match session.and_then(|mut session| session.write_all(nice.to_string().as_bytes())) {
+            // There are no such groups, or they are not ours to change: then it never was nice.
+            Err(error) if [InvalidInput, NotFound, PermissionDenied].contains(&error.kind()) => {
+                Ok(())
+            }
+            said => said,
+        }
+    }
+
+    /// Where the host's memory runs out it makes way for all others, until it matters.
+    pub fn give_way(&self) {
+        if let Err(error) = fs::write(oom_score(self.pid), FIRST_TO_GO) {
+            tracing::debug!(pid = self.pid, %error, "a spare hypervisor is as dear as others");
+        }
+    }
+
+    /// From now on the OOM killer treats it as the node, but never spares it more than an ordinary process.
+    pub fn matter(&self) -> io::Result<()> {
+        let own = fs::read_to_string(oom_score(std::process::id()))?;
+        let (wanted, path) = (if own.starts_with('-') { "0\n" } else { &own }, oom_score(self.pid));
+        if fs::read_to_string(&path)? == wanted { Ok(()) } else { fs::write(path, wanted) }
+    }
+
+    pub fn signal(&self, signal: Signal) -> io::Result<()> {
+        match rustix::process::pidfd_send_signal(self.handle.get_ref(), signal) {
+            Ok(()) | Err(rustix::io::Errno::SRCH) => Ok(()),
+            Err(error) => Err(error.into()),
+        }
+    }
+}
+
+/// Says and takes how nice its session is.
+fn session(pid: u32) -> PathBuf {
+    format!("/proc/{pid}/autogroup").into()
+}
+
+fn oom_score(pid: u32) -> PathBuf {
+    format!("/proc/{pid}/oom_score_adj").into()
+}
+
+fn handle_of(pid: u32) -> rustix::io::Result<OwnedFd> {
+    let pid = i32::try_from(pid).ok().and_then(Pid::from_raw).ok_or(rustix::io::Errno::SRCH)?;
+    rustix::process::pidfd_open(pid, PidfdFlags::empty())
+}
+
+/// Changes when the machine boots.
+pub fn boot_id() -> io::Result<String> {
+    Ok(std::fs::read_to_string("/proc/sys/kernel/random/boot_id")?.trim().to_owned())
+}
+
+/// The number's digits, without the allocator, which must not be used between fork and exec.
+fn decimal(mut number: u32, buffer: &mut [u8; 10]) -> &[u8] {
+    let mut start = buffer.len();
+    loop {
+        start -= 1;
+        // A digit is below ten.
+        buffer[start] = b'0' + (number % 10) as u8;
+        number /= 10;
+        if number == 0 {
+            return &buffer[start..];
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use rustix::thread::CpuSet;
+    use std::time::Duration;
+
+    #[test]
+    fn digits_come_out_without_an_allocator() {
+        for number in [0, 7, 10, 4_194_304, u32::MAX] {
+            assert_eq!(decimal(number, &mut [0; 10]), number.to_string().as_bytes());
+        }
+    }
+
+    #[tokio::test]
+    async fn a_process_is_found_by_its_name_and_only_while_it_lives() {
+        let directory = tempfile::tempdir().unwrap();
+        let words = ["-c", "read line; exit 3", "berth-abc-1"].map(OsString::from);
+        let (reader, _writer) = rustix::pipe::pipe().unwrap();
+        let words = {
+            let mut words = words.to_vec();
+            words[1] = format!("read line </proc/self/fd/{}", reader.as_raw_fd()).into();
+            words
+        };
+        let (shell, entrance) = (Path::new("/bin/sh"), Entrance::default());
+        let process = spawn(shell, &words, directory.path(), &[reader], entrance).unwrap();
+        // The name is on the command line only once the program is loaded, which spawn awaits.
+        let found = find(directory.path(), "berth-abc-1").unwrap().unwrap();
+        assert_eq!(found.pid(), process.pid());
+        assert!(find(directory.path(), "berth-abc-2").unwrap().is_none());
+
+        found.signal(Signal::KILL).unwrap();
+        tokio::time::timeout(Duration::from_secs(10), process.ended()).await.unwrap();
+        assert!(find(directory.path(), "berth-abc-1").unwrap().is_none());
+    }
+
+    #[tokio::test]
+    async fn what_a_process_cannot_be_put_into_is_told_apart() {
+        let directory = tempfile::tempdir().unwrap();
+        let start = |entrance| spawn(Path::new("true"), &[], directory.path(), &[], entrance);
+        let nowhere = Entrance { processors: Some(CpuSet::new()), ..Entrance::default() };
+        assert!(matches!(start(nowhere), Err(SpawnError::Bind(_))));
+        let closed = File::open("/dev/null").unwrap();
+        let closed = Entrance { doors: vec![closed], ..Entrance::default() };
+        assert!(matches!(start(closed), Err(SpawnError::Join(_))));
+        let absent = Path::new("/no/such/program");
+        let absent = spawn(absent, &[], directory.path(), &[], Entrance::default());
+        assert!(matches!(absent, Err(SpawnError::Io(_))));
+    }
+
+    #[tokio::test]
+    async fn memory_is_taken_from_a_spare_first_until_it_matters() {
+        let directory = tempfile::tempdir().unwrap();
+        let words = [OsString::from("100")];
+        let started = spawn(Path::new("sleep"), &words, directory.path(), &[], Entrance::default());
+        let process = started.unwrap();
+        let score = || fs::read_to_string(oom_score(process.pid())).unwrap();
+        let before = score();
+        process.give_way();
+        assert_eq!(score().trim(), FIRST_TO_GO);
+        process.matter().unwrap();
+        assert_eq!(score(), before);
+        process.end().await;
+    }
+
+    #[tokio::test]
+    async fn a_spare_is_nice_to_other_sessions_too_until_it_matters() {
+        let directory = tempfile::tempdir().unwrap();
+        let words = [OsString::from("100")];
+        let started = spawn(Path::new("sleep"), &words, directory.path(), &[], Entrance::default());
+        let process = started.unwrap();
+        let check = |nice: i32| {
+            let pid = i32::try_from(process.pid()).ok().and_then(Pid::from_raw);
+            assert_eq!(rustix::process::getpriority_process(pid).unwrap(), nice);
+            // `/autogroup-123 nice 10`; a kernel need not have it.
+            let session = fs::read_to_string(session(process.pid())).unwrap_or_default();
+            let said = session.split_once(" nice ").map(|(_, nice)| nice.trim().parse::<i32>());
+            assert!(said.is_none_or(|said| said == Ok(nice)), "{session}");
+        };
+        process.yield_processors();
+        check(YIELDING);
+        process.stop_yielding().await.unwrap();
+        check(0);
+        process.end().await;
+    }
+
+    #[tokio::test]
+    async fn a_program_keeps_the_small_pages_that_it_was_started_with() {
+        let directory = tempfile::tempdir().unwrap();
+        let words = [OsString::from("100")];
+        let entrance = Entrance { small_pages: true, ..Entrance::default() };
+        let started = spawn(Path::new("sleep"), &words, directory.path(), &[], entrance);
+        let process = started.unwrap();
+        let status = fs::read_to_string(format!("/proc/{}/status", process.pid())).unwrap();
+        assert!(status.contains("THP_enabled:\t0\n"), "{status}");
+        process.end().await;
+    }
+
+    #[tokio::test]
+    async fn nothing_is_found_where_nothing_was_started() {
+        let directory = tempfile::tempdir().unwrap();
+        assert!(find(directory.path(), "berth-abc-1").unwrap().is_none());
+        std::fs::write(directory.path().join(PID_FILE), "another-boot\n1\n").unwrap();
+        assert!(find(directory.path(), "").unwrap().is_none());
+    }
+}

@@ -1,0 +1,540 @@
+//! A client of QEMU's machine protocol: one JSON document a line, over a unix socket.
+//!
+//! Small and our own: the generated bindings know a fixed list of events and end the connection at
+//! one that a newer QEMU added.
+//!
+//! Promises: every command ends within its time limit, also when QEMU is frozen; what QEMU says out
+//! of turn is kept (who had the power switched off) or dropped; a line has a limit.
+//! Does not: connect again by itself.
+
+use crate::MonitorError;
+use berth_model::Timestamp;
+use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags};
+use serde_json::{Value, json};
+use std::collections::{BTreeSet, VecDeque};
+use std::io::IoSlice;
+use std::mem::MaybeUninit;
+use std::os::fd::{AsFd as _, OwnedFd};
+use std::path::Path;
+use std::time::Duration;
+use tokio::io::{
+    AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, AsyncWriteExt as _, BufReader, Interest,
+};
+use tokio::net::UnixStream;
+use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
+use tokio::sync::{mpsc, oneshot, watch};
+
+/// An answer that is longer is none: we ask nothing that has one.
+const LINE_MAX: u64 = 1 << 20;
+/// An error repeats so many characters of what QEMU said.
+const QUOTED_MAX: usize = 500;
+/// A command waits at least this long for its answer.
+const ANSWER_LIMIT: Duration = Duration::from_secs(5);
+/// As long as it takes to write the tables of a large disk on a slow datastore.
+const SNAPSHOT_LIMIT: Duration = Duration::from_secs(60);
+
+type Answer = Result<Value, MonitorError>;
+
+/// What QEMU is told.
+#[derive(Debug)]
+pub struct Command {
+    name: String,
+    arguments: Value,
+    /// Goes with it, open.
+    file: Option<OwnedFd>,
+}
+
+impl Command {
+    pub fn new(name: &str, arguments: Value) -> Command {
+        Command { name: name.to_owned(), arguments, file: None }
+    }
+
+    /// Gives it an open file, which it then finds as `/dev/fdset/<number>`.
+    pub fn give(number: u32, file: impl Into<OwnedFd>) -> Command {
+        let arguments = json!({ "fdset-id": number });
+        Command { name: "add-fd".to_owned(), arguments, file: Some(file.into()) }
+    }
+
+    /// Gives it an open socket, which it then knows as `name`.
+    pub fn lend(name: &str, socket: impl Into<OwnedFd>) -> Command {
+        let arguments = json!({ "fdname": name });
+        Command { name: "getfd".to_owned(), arguments, file: Some(socket.into()) }
+    }
+
+    /// Of a file that is given: says what it is for, see `block_node::release`.
+    pub fn meant_for(mut self, node: &str) -> Command {
+        self.arguments["opaque"] = node.into();
+        self
+    }
+
+    fn limit(&self) -> Duration {
+        if self.name.starts_with("blockdev-snapshot-") { SNAPSHOT_LIMIT } else { ANSWER_LIMIT }
+    }
+}
+
+/// A command on its way, and a file that goes with it.
+struct Order {
+    document: Value,
+    file: Option<OwnedFd>,
+    answer: oneshot::Sender<Answer>,
+}
+
+/// A connection. It ends when the last clone is dropped or QEMU closes it.
+#[derive(Clone, Debug)]
+pub struct Monitor {
+    commands: mpsc::Sender<Order>,
+    shutdown: watch::Receiver<Option<Shutdown>>,
+    migration: watch::Receiver<String>,
+    halted_at: watch::Receiver<Timestamp>,
+    failed_disks: watch::Receiver<BTreeSet<String>>,
+    answer_timeout: Duration,
+}
+
+/// Who ended the machine, as QEMU says before its process ends.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Shutdown {
+    pub by_guest: bool,
+}
+
+impl Monitor {
+    /// Connects and agrees on the protocol within `limit`. On a host so slow that it needs a long `limit`, commands
+    /// get half as long.
+    pub async fn connect(run_directory: &Path, limit: Duration) -> Result<Monitor, MonitorError> {
+        let greeted = tokio::time::timeout(limit, async {
+            let stream = super::sockets::connect(run_directory, super::sockets::MONITOR)
+                .await
+                .map_err(MonitorError::Io)?;
+            let (read, mut write) = stream.into_split();
+            let mut lines = Lines::new(read);
+            let greeting = lines.next().await?;
+            if greeting.get("QMP").is_none() {
+                return Err(malformed(&greeting.to_string()));
+            }
+            send(&mut write, &json!({ "execute": "qmp_capabilities" })).await?;
+            loop {
+                let answer = lines.next().await?;
+                if answer.get("return").is_some() {
+                    return Ok((lines, write));
+                }
+                if let Some(error) = answer.get("error") {
+                    return Err(malformed(&error.to_string()));
+                }
+            }
+        });
+        let (lines, write) = greeted.await.map_err(|_| MonitorError::Silent(limit))??;
+        let (commands, orders) = mpsc::channel(16);
+        let (heard, shutdown, migration) = Heard::new();
+        let (halted_at, failed_disks) =
+            (heard.halted_at.subscribe(), heard.failed_disks.subscribe());
+        tokio::spawn(serve(lines, write, orders, heard));
+        let answer_timeout = ANSWER_LIMIT.max(limit / 2);
+        Ok(Monitor { commands, shutdown, migration, halted_at, failed_disks, answer_timeout })
+    }
+
+    /// Executes one command.
+    pub async fn execute(&self, command: &str, arguments: Value) -> Answer {
+        self.order(Command::new(command, arguments)).await
+    }
+
+    /// Gives it an open file for this node; answers under which path it finds that.
+    pub async fn give(&self, node: &str, file: impl Into<OwnedFd>) -> Result<String, MonitorError> {
+        let (name, arguments) = ("add-fd".to_owned(), json!({}));
+        let command = Command { name, arguments, file: Some(file.into()) }.meant_for(node);
+        let given = self.order(command).await?;
+        match given.get("fdset-id").and_then(Value::as_u64) {
+            Some(number) => Ok(format!("/dev/fdset/{number}")),
+            None => Err(malformed(&given.to_string())),
+        }
+    }
+
+    async fn order(&self, command: Command) -> Answer {
+        let limit = command.limit().max(self.answer_timeout);
+        let Command { name, arguments, file } = command;
+        let mut document = json!({ "execute": name });
+        if !arguments.is_null() {
+            document["arguments"] = arguments;
+        }
+        let (answer, answered) = oneshot::channel();
+        let executed = tokio::time::timeout(limit, async {
+            self.commands
+                .send(Order { document, file, answer })
+                .await
+                .map_err(|_| MonitorError::Closed)?;
+            answered.await.map_err(|_| MonitorError::Closed)?
+        });
+        match executed.await {
+            Err(_) => Err(MonitorError::Silent(limit)),
+            Ok(Err(MonitorError::Refused { reason, .. })) => {
+                Err(MonitorError::Refused { command: name, reason })
+            }
+            Ok(answer) => answer,
+        }
+    }
+
+    /// Executes commands in their order without waiting in between. All are executed, whatever becomes of
+    /// one; the first trouble is told.
+    pub async fn execute_all(&self, commands: Vec<Command>) -> Result<(), MonitorError> {
+        let all = commands.into_iter().map(|command| self.order(command));
+        let answers = futures_util::future::join_all(all).await;
+        answers.into_iter().try_for_each(|answer| answer.map(drop))
+    }
+
+    /// Waits until the machine's state has gone out, or come in. To be asked for before that begins; events
+    /// of migration must be switched on.
+    pub async fn moved(&self, limit: Duration) -> Result<(), MonitorError> {
+        self.migration_is("completed", limit).await
+    }
+
+    /// As [`Monitor::moved`], until the migration is in this state.
+    pub async fn migration_is(&self, wanted: &str, limit: Duration) -> Result<(), MonitorError> {
+        let mut migration = self.migration.clone();
+        let ends = [wanted, "completed", "failed", "cancelled"];
+        let over = migration.wait_for(|status| ends.contains(&status.as_str()));
+        match tokio::time::timeout(limit, over).await {
+            Err(_) => Err(MonitorError::Silent(limit)),
+            Ok(Err(_)) => Err(MonitorError::Closed),
+            Ok(Ok(status)) if *status == wanted => Ok(()),
+            Ok(Ok(_)) => Err(MonitorError::Refused {
+                command: "migrate".to_owned(),
+                reason: "the machine's state could not be moved".to_owned(),
+            }),
+        }
+    }
+
+    /// When its virtual CPUs were last heard to halt, by the host's clock.
+    pub fn halted_at(&self) -> Timestamp {
+        *self.halted_at.borrow()
+    }
+
+    /// The block nodes that have answered with `EIO` or `ESTALE` since this connection was made.
+    pub fn failed_disks(&self) -> BTreeSet<String> {
+        self.failed_disks.borrow().clone()
+    }
+
+    /// What the machine does, in QEMU's words: `running`, `paused`, `io-error`, and more.
+    pub async fn status(&self) -> Result<String, MonitorError> {
+        status(&self.execute("query-status", Value::Null).await?)
+    }
+
+    /// Number of each virtual CPU, and of the thread that runs it.
+    pub async fn vcpu_threads(&self) -> Result<Vec<(u64, u64)>, MonitorError> {
+        vcpu_threads(&self.execute("query-cpus-fast", Value::Null).await?)
+    }
+
+    /// What was heard of the machine's end so far.
+    pub fn shutdown(&self) -> watch::Receiver<Option<Shutdown>> {
+        self.shutdown.clone()
+    }
+
+    pub fn is_open(&self) -> bool {
+        !self.commands.is_closed()
+    }
+}
+
+fn status(said: &Value) -> Result<String, MonitorError> {
+    match said.get("status").and_then(Value::as_str) {
+        Some(status) => Ok(status.to_owned()),
+        None => Err(malformed(&said.to_string())),
+    }
+}
+
+fn vcpu_threads(said: &Value) -> Result<Vec<(u64, u64)>, MonitorError> {
+    let number = |of: &Value, name: &str| of.get(name).and_then(Value::as_u64);
+    let threads = said.as_array().and_then(|vcpus| {
+        let pair = |vcpu| Some((number(vcpu, "cpu-index")?, number(vcpu, "thread-id")?));
+        vcpus.iter().map(pair).collect::<Option<Vec<_>>>()
+    });
+    threads.ok_or_else(|| malformed(&said.to_string()))
+}
+
+pub fn malformed(said: &str) -> MonitorError {
+    MonitorError::Malformed(quoted(said))
+}
+
+fn quoted(said: &str) -> String {
+    said.chars().take(QUOTED_MAX).collect()
+}
+
+/// Where answers and events go.
+struct Heard {
+    /// Whoever waits for an answer, the longest first.
+    waiting: VecDeque<oneshot::Sender<Answer>>,
+    shutdown: watch::Sender<Option<Shutdown>>,
+    migration: watch::Sender<String>,
+    halted_at: watch::Sender<Timestamp>,
+    failed_disks: watch::Sender<BTreeSet<String>>,
+}
+
+impl Heard {
+    fn new() -> (Heard, watch::Receiver<Option<Shutdown>>, watch::Receiver<String>) {
+        let (shutdown, ended) = watch::channel(None);
+        let (migration, moved) = watch::channel(String::new());
+        let halted_at = watch::Sender::new(Timestamp(0));
+        let (waiting, failed_disks) = Default::default();
+        (Heard { waiting, shutdown, migration, halted_at, failed_disks }, ended, moved)
+    }
+
+    fn hear(&mut self, mut line: Value) {
+        if let Some(value) = line.get_mut("return") {
+            if let Some(answer) = self.waiting.pop_front() {
+                // Nobody waits any more where the time limit struck.
+                let _ = answer.send(Ok(value.take()));
+            }
+        } else if let Some(error) = line.get("error") {
+            let reason = error.get("desc").and_then(Value::as_str).unwrap_or("no reason");
+            if let Some(answer) = self.waiting.pop_front() {
+                let (command, reason) = (String::new(), quoted(reason));
+                let _ = answer.send(Err(MonitorError::Refused { command, reason }));
+            }
+        } else if let Some(name) = line.get("event").and_then(Value::as_str) {
+            self.event(name, &line);
+        }
+    }
+
+    fn event(&self, name: &str, event: &Value) {
+        if name == "SHUTDOWN" {
+            let by_guest = event.pointer("/data/guest").and_then(Value::as_bool);
+            self.shutdown.send_replace(Some(Shutdown { by_guest: by_guest == Some(true) }));
+        } else if name == "BLOCK_IO_ERROR" {
+            let reason = event["data"]["reason"].as_str();
+            if matches!(reason, Some("Input/output error" | "Stale file handle")) {
+                let node = event["data"]["node-name"].as_str().unwrap_or_default();
+                self.failed_disks.send_modify(|all| all.extend([node.to_owned()]));
+            }
+        } else if name == "STOP" {
+            let part = |name: &str| event["timestamp"][name].as_u64().unwrap_or(0);
+            let at =
+                part("seconds").saturating_mul(1000).saturating_add(part("microseconds") / 1000);
+            self.halted_at.send_replace(Timestamp(at));
+        } else if name == "MIGRATION"
+            && let Some(status) = event.pointer("/data/status").and_then(Value::as_str)
+        {
+            self.migration.send_replace(status.to_owned());
+        }
+    }
+}
+
+/// Owns the connection. Answers come in the order of the commands.
+async fn serve(
+    mut lines: Lines<OwnedReadHalf>,
+    mut write: OwnedWriteHalf,
+    mut orders: mpsc::Receiver<Order>,
+    mut heard: Heard,
+) {
+    loop {
+        tokio::select! {
+            order = orders.recv() => {
+                let Some(Order { document, file, answer }) = order else { return };
+                heard.waiting.push_back(answer);
+                let sent = match file {
+                    Some(file) => send_with(&write, &document, file).await,
+                    None => send(&mut write, &document).await,
+                };
+                if sent.is_err() {
+                    return;
+                }
+            }
+            line = lines.next() => {
+                let Ok(line) = line else { return };
+                heard.hear(line);
+            }
+        }
+    }
+}
+
+async fn send(write: &mut OwnedWriteHalf, document: &Value) -> Result<(), MonitorError> {
+    let mut line = document.to_string();
+    line.push('\n');
+    write.write_all(line.as_bytes()).await.map_err(MonitorError::Io)
+}
+
+/// The file goes with the first byte.
+async fn send_with(
+    write: &OwnedWriteHalf,
+    document: &Value,
+    file: OwnedFd,
+) -> Result<(), MonitorError> {
+    let line = format!("{document}\n");
+    let stream: &UnixStream = write.as_ref();
+    let sent = stream.async_io(Interest::WRITABLE, || {
+        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
+        let mut control = SendAncillaryBuffer::new(&mut space);
+        let files = [file.as_fd()];
+        control.push(SendAncillaryMessage::ScmRights(&files));
+        let parts = [IoSlice::new(line.as_bytes())];
+        Ok(rustix::net::sendmsg(stream, &parts, &mut control, SendFlags::empty())?)
+    });
+    match sent.await {
+        Ok(count) if count == line.len() => Ok(()),
+        // A line of this length is never cut by a socket that takes anything.
+        Ok(_) => Err(MonitorError::Closed),
+        Err(error) => Err(MonitorError::Io(error)),
+    }
+}
+
+/// Documents as they come. `next` may be dropped and called again: what was read stays in `line`.
+struct Lines<R> {
+    read: BufReader<R>,
+    line: Vec<u8>,
+}
+
+impl<R: AsyncRead + Unpin> Lines<R> {
+    fn new(read: R) -> Lines<R> {
+        Lines { read: BufReader::new(read), line: Vec::new() }
+    }
+
+    async fn next(&mut self) -> Result<Value, MonitorError> {
+        while self.line.last() != Some(&b'\n') {
+            let room = LINE_MAX.saturating_sub(self.line.len() as u64);
+            if room == 0 {
+                return Err(malformed("a line without end"));
+            }
+            let mut limited = (&mut self.read).take(room);
+            let count =
+                limited.read_until(b'\n', &mut self.line).await.map_err(MonitorError::Io)?;
+            if count == 0 {
+                return Err(MonitorError::Closed);
+            }
+        }
+        let line = std::mem::take(&mut self.line);
+        serde_json::from_slice(&line).map_err(|_| malformed(&String::from_utf8_lossy(&line)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tokio::net::UnixListener;
+
+    /// Plays QEMU: each line it hears is answered with the next of `answers`.
+    fn play(directory: &Path, answers: &'static [&'static str]) {
+        let listener = UnixListener::bind(directory.join(super::super::sockets::MONITOR)).unwrap();
+        tokio::spawn(async move {
+            let (stream, _) = listener.accept().await.unwrap();
+            let (read, mut write) = stream.into_split();
+            let mut read = BufReader::new(read).lines();
+            write.write_all(b"{\"QMP\": {\"version\": {}}}\n").await.unwrap();
+            for answer in answers {
+                if read.next_line().await.unwrap().is_none() {
+                    return;
+                }
+                write.write_all(answer.as_bytes()).await.unwrap();
+            }
+            std::future::pending::<()>().await;
+        });
+    }
+
+    async fn connected(directory: &Path) -> Monitor {
+        Monitor::connect(directory, Duration::from_secs(10)).await.unwrap()
+    }
+
+    #[tokio::test]
+    async fn events_between_answers_are_told_apart() {
+        let directory = tempfile::tempdir().unwrap();
+        play(
+            directory.path(),
+            &[
+                "{\"event\": \"NEW_IN_QEMU_99\"}\n{\"return\": {}}\n",
+                "{\"event\": \"SHUTDOWN\", \"data\": {\"guest\": true}}\n{\"return\": \
+                 {\"status\": \"running\"}}\n",
+                "{\"error\": {\"class\": \"GenericError\", \"desc\": \"not now\"}}\n",
+                "{\"return\": [{\"cpu-index\": 0, \"thread-id\": 70, \"target\": \"x86_64\"}, \
+                 {\"cpu-index\": 1, \"thread-id\": 71}]}\n",
+                "{\"return\": [{\"cpu-index\": 0}]}\n",
+            ],
+        );
+        let monitor = connected(directory.path()).await;
+        assert_eq!(monitor.status().await.unwrap(), "running");
+        assert_eq!(*monitor.shutdown().borrow(), Some(Shutdown { by_guest: true }));
+        let refused = monitor.execute("stop", Value::Null).await.unwrap_err();
+        assert_eq!(refused.to_string(), "the hypervisor refused `stop`: not now");
+        assert_eq!(monitor.vcpu_threads().await.unwrap(), [(0, 70), (1, 71)]);
+        let malformed = monitor.vcpu_threads().await.unwrap_err();
+        assert!(matches!(malformed, MonitorError::Malformed(_)), "{malformed}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_frozen_hypervisor_costs_the_time_limit_and_no_more() {
+        let directory = tempfile::tempdir().unwrap();
+        play(directory.path(), &["{\"return\": {}}\n"]);
+        let monitor = connected(directory.path()).await;
+        assert!(matches!(monitor.status().await, Err(MonitorError::Silent(_))));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_longer_connect_timeout_lengthens_that_of_commands() {
+        let directory = tempfile::tempdir().unwrap();
+        play(directory.path(), &["{\"return\": {}}\n"]);
+        let monitor = Monitor::connect(directory.path(), Duration::from_secs(100)).await.unwrap();
+        let status = monitor.status().await;
+        assert!(matches!(status, Err(MonitorError::Silent(after)) if after.as_secs() == 50));
+    }
+
+    #[tokio::test]
+    async fn nobody_there_is_an_error() {
+        let directory = tempfile::tempdir().unwrap();
+        let refused = Monitor::connect(directory.path(), Duration::from_secs(1)).await;
+        assert!(matches!(refused, Err(MonitorError::Io(_))));
+    }
+}
+
+/// A guest may have taken its hypervisor over.
+#[cfg(test)]
+mod parsers {
+    use super::super::block_node::Node;
+    use super::*;
+    use berth_fuzz::Fuzz;
+    use futures_util::FutureExt as _;
+
+    const SAID: &str = r#"{"QMP": {"version": {"qemu": {"major": 7}}, "capabilities": []}}
+{"return": {"status": "running", "running": true}}
+{"timestamp": {"seconds": 1, "microseconds": 2}, "event": "SHUTDOWN", "data": {"guest": true}}
+{"return": [{"cpu-index": 0, "thread-id": 70, "props": {"core-id": 0}}]}
+{"return": [{"node-name": "disk", "ro": false, "image": {"virtual-size": 67108864}}]}
+{"return": [{"node-name": "disk", "ro": true, "dirty-bitmaps": [{"name": "a", "recording": true}], "image": {"virtual-size": 1, "snapshots": [{"name": "a", "date-sec": 5, "date-nsec": 9}]}}]}
+{"event": "MIGRATION", "data": {"status": "completed"}}
+{"error": {"class": "GenericError", "desc": "not now"}}
+"#;
+
+    #[test]
+    fn what_a_hypervisor_says() {
+        let words = ["\n", "null", "-1", "1e999", "[[[[", "{\"\":", "\"return\"", "\"event\""];
+        Fuzz::new([SAID.into()]).with_words(&words).run(|input| {
+            let (mut lines, (mut heard, _ended, _moved)) = (Lines::new(input), Heard::new());
+            loop {
+                let (answer, mut answered) = oneshot::channel();
+                heard.waiting.push_back(answer);
+                match lines.next().now_or_never().expect("all of it is there") {
+                    Ok(line) => heard.hear(line),
+                    Err(MonitorError::Closed) => return Ok(()),
+                    Err(error) => return Err(error),
+                }
+                // Whichever was asked for.
+                let understood = match answered.try_recv() {
+                    Ok(Ok(value)) => {
+                        let disks = Node::read(&value, "disk").err();
+                        [status(&value).err(), vcpu_threads(&value).err(), disks]
+                    }
+                    Ok(Err(refused)) => [Some(refused), None, None],
+                    Err(_) => [None, None, None],
+                };
+                for error in understood.into_iter().flatten() {
+                    assert!(error.to_string().chars().count() < QUOTED_MAX + 100);
+                }
+            }
+        });
+    }
+
+    #[test]
+    fn a_full_disk_has_not_failed() {
+        let failed = |reason: &str| {
+            let (mut heard, ..) = Heard::new();
+            heard.hear(
+                json!({"event": "BLOCK_IO_ERROR", "data": {"reason": reason, "node-name": "v1"}}),
+            );
+            heard.failed_disks.borrow().contains("v1")
+        };
+        let reasons = ["No space left on device", "Input/output error", "Stale file handle"];
+        assert_eq!(reasons.map(failed), [false, true, true]);
+    }
+}

@@ -1,0 +1,245 @@
+//! One QEMU process with its monitor and its sockets, whoever started it.
+
+use super::block_node::Node;
+use super::confinement::Hold;
+use super::open_disk::{self, QemuDisk};
+use super::process::{self, Process};
+use super::qmp::Monitor;
+use super::{MONITOR_LIMIT, cable, nfs, program, sockets, volumes};
+use crate::{
+    CONSOLE_FILE, Ended, GuestStream, LaunchPlan, MonitorError, OpenDisk, ProcessUsage, RunningVm,
+    VolumeDisk, until_ended,
+};
+use berth_model::{Bytes, VolumeId};
+use rustix::process::Signal;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::{Mutex, watch};
+
+/// QEMU closes its disks and goes within milliseconds, unless it is stuck.
+pub const ORDERLY_END: Duration = Duration::from_secs(10);
+
+#[derive(Debug)]
+pub struct QemuVm {
+    process: Arc<Process>,
+    /// `None` if it did not answer when it was last tried.
+    monitor: Mutex<Option<Monitor>>,
+    run_directory: PathBuf,
+    ended: watch::Receiver<Option<Ended>>,
+    image_tool: PathBuf,
+    cable: Option<String>,
+    /// See [`QemuDisk::server`].
+    server: Arc<Mutex<()>>,
+    /// Held by the thread that looks at a failed disk, which blocks while its server hangs.
+    disk_check: Arc<Mutex<()>>,
+}
+
+impl QemuVm {
+    /// Must be called on a tokio runtime: a task there waits for the process's end.
+    /// Then it gives up what `hold` stands for, before anybody hears of the end.
+    pub fn new(
+        process: Process,
+        monitor: Option<Monitor>,
+        run_directory: &Path,
+        hold: Hold,
+    ) -> QemuVm {
+        let process = Arc::new(process);
+        let (tell, ended) = watch::channel(None);
+        tokio::spawn({
+            // What the monitor hears, not the monitor: QEMU serves one connection, which ends with
+            // its last holder.
+            let heard = monitor.as_ref().map(Monitor::shutdown);
+            let (process, run_directory) = (process.clone(), run_directory.to_owned());
+            async move {
+                process.ended().await;
+                hold.release().await;
+                let shutdown = heard.and_then(|heard| *heard.borrow());
+                let by_guest = shutdown.is_some_and(|shutdown| shutdown.by_guest);
+                tell.send_replace(Some(Ended { by_guest, last_words: last_words(&run_directory) }));
+            }
+        });
+        let monitor = Mutex::new(monitor);
+        QemuVm {
+            process,
+            monitor,
+            run_directory: run_directory.to_owned(),
+            ended,
+            image_tool: "qemu-img".into(),
+            cable: cable::word_in(run_directory),
+            server: Arc::default(),
+            disk_check: Arc::default(),
+        }
+    }
+
+    /// Disks that it needs for a while are made by this program.
+    pub fn with_image_tool(self, image_tool: &Path) -> QemuVm {
+        QemuVm { image_tool: image_tool.to_owned(), ..self }
+    }
+
+    pub fn run_directory(&self) -> &Path {
+        &self.run_directory
+    }
+
+    /// Tells it to end in order, and does not wait for that.
+    pub fn dismiss(&self) {
+        if let Err(error) = self.process.signal(Signal::TERM) {
+            tracing::error!(pid = self.process.pid(), %error, "cannot end the hypervisor");
+        }
+    }
+
+    /// The connection that stands, or a new one.
+    pub async fn monitor(&self) -> Result<Monitor, MonitorError> {
+        let mut held = self.monitor.lock().await;
+        if let Some(monitor) = held.as_ref().filter(|monitor| monitor.is_open()) {
+            return Ok(monitor.clone());
+        }
+        let monitor = Monitor::connect(&self.run_directory, MONITOR_LIMIT).await?;
+        *held = Some(monitor.clone());
+        Ok(monitor)
+    }
+}
+
+/// What QEMU said, and what the guest's kernel said, last.
+pub fn last_words(run_directory: &Path) -> String {
+    let hypervisor = program::last_lines_of(&run_directory.join(process::WORDS_FILE), 3);
+    let console = program::last_lines_of(&run_directory.join(CONSOLE_FILE), 3);
+    match (hypervisor.is_empty(), console.is_empty()) {
+        (true, true) => String::new(),
+        (false, true) => hypervisor,
+        (true, false) => format!("console: {console}"),
+        (false, false) => format!("{hypervisor}; console: {console}"),
+    }
+}
+
+#[async_trait::async_trait]
+impl RunningVm for QemuVm {
+    async fn guest_link(&self) -> io::Result<Box<dyn GuestStream>> {
+        Ok(Box::new(sockets::connect(&self.run_directory, sockets::AGENT).await?))
+    }
+
+    async fn ended(&self) -> Ended {
+        until_ended(self.ended.clone()).await
+    }
+
+    async fn power_off(&self) {
+        // It would answer nothing, and keep the locks of its disks meanwhile.
+        if crate::freezer::is_halted(&self.run_directory, self.process.pid()) {
+            return self.cut_power().await;
+        }
+        let orderly = async {
+            // What it answers does not matter: it ends, or the time does.
+            if let Ok(monitor) = self.monitor().await {
+                let _ = monitor.execute("quit", serde_json::Value::Null).await;
+            }
+            self.ended().await
+        };
+        if tokio::time::timeout(ORDERLY_END, orderly).await.is_err() {
+            self.cut_power().await;
+        }
+    }
+
+    async fn cut_power(&self) {
+        if let Err(error) = self.process.signal(Signal::KILL) {
+            let pid = self.process.pid();
+            tracing::error!(pid, %error, "cannot kill the hypervisor; it still runs");
+        }
+    }
+
+    async fn executing(&self) -> Result<bool, MonitorError> {
+        Ok(self.monitor().await?.status().await? == "running")
+    }
+
+    async fn unstall(&self) -> Result<bool, MonitorError> {
+        let monitor = self.monitor().await?;
+        let stalled = monitor.status().await? == "io-error";
+        if stalled {
+            open_disk::unstall(&monitor).await?;
+        }
+        Ok(stalled)
+    }
+
+    async fn has_lost_disk(&self, plan: &LaunchPlan) -> bool {
+        let failed = self.monitor().await.map(|monitor| monitor.failed_disks()).unwrap_or_default();
+        let places = |node: &String| match plan
+            .volumes
+            .iter()
+            .find(|disk| node.starts_with(&disk.volume.id.serial()))
+        {
+            Some(disk) => vec![disk.directory.clone()],
+            None => vec![plan.base.clone(), plan.datastore.clone()],
+        };
+        let places: Vec<PathBuf> = failed.iter().flat_map(places).collect();
+        if places.is_empty() {
+            return false;
+        }
+        let Ok(turn) = self.disk_check.clone().try_lock_owned() else { return false };
+        let any = tokio::task::spawn_blocking(move || {
+            let _turn = turn;
+            places.iter().any(|place| nfs::holds(place))
+        });
+        any.await.unwrap_or(false)
+    }
+
+    async fn pause(&self) -> Result<(), MonitorError> {
+        self.monitor().await?.execute("stop", serde_json::Value::Null).await.map(drop)
+    }
+
+    async fn resume(&self) -> Result<(), MonitorError> {
+        self.monitor().await?.execute("cont", serde_json::Value::Null).await.map(drop)
+    }
+
+    async fn grow(&self, disk: &VolumeDisk) -> Result<(), MonitorError> {
+        volumes::grow(&self.monitor().await?, disk).await
+    }
+
+    fn cable(&self) -> Option<String> {
+        self.cable.clone()
+    }
+
+    fn usage(&self) -> Option<ProcessUsage> {
+        usage(self.process.pid())
+    }
+
+    async fn disk(&self, volume: VolumeId) -> Result<Option<Box<dyn OpenDisk>>, MonitorError> {
+        let (monitor, serial) = (self.monitor().await?, volume.serial());
+        if Node::find(&monitor, &serial).await?.is_none() {
+            return Ok(None);
+        }
+        Ok(Some(Box::new(QemuDisk {
+            monitor,
+            run_directory: self.run_directory.clone(),
+            serial,
+            server: self.server.clone(),
+            process: open_disk::Process::Machine { image_tool: self.image_tool.clone() },
+        })))
+    }
+}
+
+/// From `/proc`; `None` once the process is gone.
+fn usage(pid: u32) -> Option<ProcessUsage> {
+    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+    // The name may hold spaces and brackets; the fields begin behind its last bracket.
+    let fields: Vec<&str> = stat[stat.rfind(')')? + 1..].split_whitespace().collect();
+    let number = |at: usize| fields.get(at)?.parse::<u64>().ok();
+    let ticks = number(11)? + number(12)?;
+    let pages = number(21)?;
+    let per_second = rustix::param::clock_ticks_per_second().max(1);
+    Some(ProcessUsage {
+        cpu: Duration::from_millis(ticks.saturating_mul(1000) / per_second),
+        resident: Bytes(pages.saturating_mul(rustix::param::page_size() as u64)),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_cost_of_a_process_is_read() {
+        let usage = usage(std::process::id()).unwrap();
+        assert!(usage.resident > Bytes::mib(1), "{usage:?}");
+        assert!(super::usage(u32::MAX).is_none());
+    }
+}

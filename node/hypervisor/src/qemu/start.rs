@@ -1,0 +1,244 @@
+//! One QEMU process from its command line to a monitor that answers, and its excuses in our words.
+
+use super::super::{LaunchError, LaunchPlan, MonitorError, VolumeDisk};
+use super::command_line::Listeners;
+use super::confinement::{Binding, Entrance, Hold};
+use super::process::{self, Process, SpawnError};
+use super::qmp::Monitor;
+use super::running::QemuVm;
+use super::{delta, nfs, program, sockets, volumes};
+use berth_node_base::qcow2;
+use std::ffi::OsString;
+use std::os::fd::{AsRawFd as _, OwnedFd};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+/// How a start says that its process could not be held on processors.
+const NOT_HELD: &str = "its process cannot be held on the processors of its nodes";
+
+/// Starts QEMU in `run_directory` and waits until its monitor answers; else nothing is left running. `files` are as
+/// in [`start`].
+pub(super) async fn launch(
+    program: &Path,
+    run_directory: &Path,
+    limit: Duration,
+    (entrance, hold): (Entrance, Hold),
+    files: Vec<OwnedFd>,
+    words: impl FnOnce(Listeners) -> Vec<OsString>,
+) -> Result<QemuVm, LaunchError> {
+    match start(program, run_directory, limit, entrance, files, words).await {
+        Ok((process, monitor)) => Ok(QemuVm::new(process, Some(monitor), run_directory, hold)),
+        Err(error) => {
+            hold.release().await;
+            Err(error)
+        }
+    }
+}
+
+/// `files` are inherited too, and keep their numbers.
+pub(super) async fn start(
+    program: &Path,
+    run_directory: &Path,
+    limit: Duration,
+    entrance: Entrance,
+    files: Vec<OwnedFd>,
+    words: impl FnOnce(Listeners) -> Vec<OsString>,
+) -> Result<(Process, Monitor), LaunchError> {
+    let listen = |name| {
+        let socket = sockets::listen(run_directory, name).and_then(process::out_of_the_way);
+        socket.map_err(LaunchError::io("listen in", run_directory))
+    };
+    let mut inherited =
+        vec![listen(sockets::AGENT)?, listen(sockets::MONITOR)?, listen(sockets::DEBUG_MONITOR)?];
+    let listeners = Listeners {
+        agent: inherited[0].as_raw_fd(),
+        monitor: inherited[1].as_raw_fd(),
+        debug_monitor: inherited[2].as_raw_fd(),
+    };
+    inherited.extend(files);
+    let words = words(listeners);
+    let process = process::spawn(program, &words, run_directory, &inherited, entrance)
+        .map_err(|error| not_spawned(error, program, run_directory))?;
+    drop(inherited);
+    let connected = tokio::select! {
+        // Its end says more than the broken connection.
+        biased;
+        () = process.ended() => Err(None),
+        connected = Monitor::connect(run_directory, limit) => connected.map_err(Some),
+    };
+    match connected {
+        Ok(monitor) => Ok((process, monitor)),
+        Err(trouble) => {
+            if let Err(error) = process.signal(rustix::process::Signal::KILL) {
+                tracing::error!(pid = process.pid(), %error, "cannot kill the hypervisor");
+            }
+            process.ended().await;
+            let last_words = program::last_lines_of(&run_directory.join(process::WORDS_FILE), 3);
+            Err(match trouble {
+                Some(MonitorError::Closed | MonitorError::Io(_)) | None => {
+                    LaunchError::NotStarted { last_words }
+                }
+                Some(error) => LaunchError::Monitor(error),
+            })
+        }
+    }
+}
+
+/// A clone whose node died just after it became this run's is still halted. So is a machine whose volume was being
+/// moved: until its job goes on, what it writes goes to both disks.
+pub(super) async fn go_on(monitor: &Monitor) {
+    if monitor.status().await.is_ok_and(|status| status == "paused")
+        && let Err(error) = monitor.execute("cont", serde_json::Value::Null).await
+    {
+        tracing::warn!(%error, "a machine of an earlier node does not go on");
+    }
+}
+
+/// Refuses disks that would have QEMU open other files, see [`qcow2`]. Whoever broke out of the last guest may have
+/// written them.
+pub(super) async fn distrust(disks: Vec<PathBuf>) -> Result<(), LaunchError> {
+    let first = disks.first().cloned().unwrap_or_default();
+    let look = move || {
+        disks.iter().try_for_each(|disk| {
+            qcow2::header(disk).map(drop).map_err(LaunchError::io("use the disk", disk))
+        })
+    };
+    delta::off_thread(&first, look).await
+}
+
+/// Lets a jailed QEMU write the disks of `plan` that it is to write.
+pub(super) async fn share_disks(plan: &LaunchPlan) -> Result<(), LaunchError> {
+    let written = plan.volumes.iter().filter(|disk| disk.writes).map(VolumeDisk::path);
+    share(written.chain([plan.delta.clone()]).collect()).await
+}
+
+pub(super) async fn share(disks: Vec<PathBuf>) -> Result<(), LaunchError> {
+    let first = disks.first().cloned().unwrap_or_default();
+    let share = move || {
+        disks.iter().try_for_each(|disk| nfs::share(disk).map_err(LaunchError::io("write", disk)))
+    };
+    delta::off_thread(&first, share).await
+}
+
+pub(super) async fn require_base(plan: &LaunchPlan) -> Result<(), LaunchError> {
+    let base = plan.base.clone();
+    let look =
+        move || if nfs::exists(&base) { Ok(()) } else { Err(LaunchError::BaseMissing(base)) };
+    delta::off_thread(&plan.base, look).await
+}
+
+/// Gives volumes the sizes that they got while nobody had them, and holds the virtual CPUs where their
+/// memory is.
+pub(super) async fn fit(
+    vm: &QemuVm,
+    binding: Option<&Binding>,
+    plan: &LaunchPlan,
+    growing: &[VolumeDisk],
+) -> Result<(), LaunchError> {
+    let monitor = vm.monitor().await.map_err(LaunchError::Monitor)?;
+    for disk in growing {
+        volumes::grow(&monitor, disk).await.map_err(LaunchError::Monitor)?;
+    }
+    let Some(binding) = binding else { return Ok(()) };
+    binding.hold(&monitor, plan.vcpus).await?;
+    let (container, epoch) = (plan.container, plan.epoch);
+    tracing::info!(%container, %epoch, numa = ?plan.numa, "container VM is bound to NUMA nodes");
+    Ok(())
+}
+
+fn not_spawned(error: SpawnError, program: &Path, run_directory: &Path) -> LaunchError {
+    match error {
+        SpawnError::Io(error) if error.kind() == std::io::ErrorKind::NotFound => {
+            LaunchError::ProgramMissing {
+                program: program.display().to_string(),
+                package: "qemu-system-x86",
+            }
+        }
+        SpawnError::Io(error) => LaunchError::io("start a hypervisor in", run_directory)(error),
+        SpawnError::Bind(error) => {
+            LaunchError::NotStarted { last_words: format!("{NOT_HELD}: {error}") }
+        }
+        SpawnError::Join(error) => LaunchError::NotStarted {
+            last_words: format!("it cannot be put into its control group: {error}"),
+        },
+        SpawnError::Part(error) => LaunchError::NotStarted {
+            last_words: format!("it cannot be given namespaces of its own: {error}"),
+        },
+    }
+}
+
+/// QEMU tells of memory that it cannot bind only in words.
+pub(super) fn not_bound(error: LaunchError, numa: &[u16]) -> LaunchError {
+    if let LaunchError::NotStarted { last_words } = &error
+        && !numa.is_empty()
+        && [NOT_HELD, "host-nodes", "NUMA"].iter().any(|word| last_words.contains(word))
+    {
+        return LaunchError::Numa { nodes: numa.to_vec(), reason: last_words.clone() };
+    }
+    error
+}
+
+/// QEMU tells of a disk that another process holds only in words. They name it if that was at its start; what
+/// its monitor refuses was asked for `disk`, as was a program that failed.
+pub(super) fn in_use(error: LaunchError, disk: &Path) -> LaunchError {
+    let said = if let LaunchError::NotStarted { last_words }
+    | LaunchError::ProgramFailed { last_words, .. } = &error
+    {
+        last_words
+    } else if let LaunchError::Monitor(MonitorError::Refused { reason, .. }) = &error {
+        reason
+    } else {
+        return error;
+    };
+    let locks = ["Failed to get \"write\" lock", "Failed to get shared \"write\" lock"];
+    if locks.iter().any(|lock| said.contains(lock)) {
+        let named =
+            said.split_once("using the image [").and_then(|(_, rest)| rest.split_once("]?"));
+        return LaunchError::DiskInUse(named.map_or(disk, |(path, _)| Path::new(path)).to_owned());
+    }
+    error
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::MONITOR_LIMIT;
+    use super::*;
+
+    #[tokio::test]
+    async fn a_hypervisor_that_does_not_start_is_quoted_and_gone() {
+        let directory = tempfile::tempdir().unwrap();
+        let free = Default::default();
+        let program = Path::new("qemu-system-x86_64");
+        let words = |_| vec!["-machine".into(), "no-such-machine".into()];
+        let started = launch(program, directory.path(), MONITOR_LIMIT, free, vec![], words).await;
+        let text = started.unwrap_err().to_string();
+        assert!(text.starts_with("the hypervisor did not start:"), "{text}");
+        assert!(text.contains("no-such-machine") || text.contains("unsupported machine"), "{text}");
+    }
+
+    #[test]
+    fn the_disk_that_another_process_holds_is_named() {
+        let lock = "Failed to get \"write\" lock";
+        let hint = "Is another process using the image [/d/volume.qcow2]?";
+        let started = LaunchError::NotStarted { last_words: format!("{lock}; {hint}") };
+        let (command, reason) = ("blockdev-add".to_owned(), lock.to_owned());
+        let refused = LaunchError::Monitor(MonitorError::Refused { command, reason });
+        for (error, disk) in [(started, "/d/volume.qcow2"), (refused, "/d/delta.qcow2")] {
+            let text = in_use(error, Path::new("/d/delta.qcow2")).to_string();
+            assert!(text.starts_with(&format!("disk {disk} is in use")), "{text}");
+        }
+    }
+
+    #[test]
+    fn memory_that_qemu_cannot_bind_is_told_as_stale_facts() {
+        let said = || LaunchError::NotStarted {
+            last_words: "cannot bind memory to host NUMA nodes: Invalid argument".to_owned(),
+        };
+        let text = not_bound(said(), &[1]).to_string();
+        assert!(
+            text.starts_with("container VM was placed on NUMA nodes [1], but cannot"),
+            "{text}"
+        );
+        assert!(matches!(not_bound(said(), &[]), LaunchError::NotStarted { .. }));
+    }
+}

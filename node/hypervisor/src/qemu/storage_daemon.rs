@@ -1,0 +1,173 @@
+//! `qemu-storage-daemon`, which opens the disks of volumes that no machine has.
+//!
+//! ```text
+//! <run>/disks/<volume>/      sockets, pid file, what it said
+//! ```
+//! Promises: it locks a disk as a machine does, and closes it in order, also when it is dropped. Whoever finds
+//! one that an earlier node left ends it. It has a control group of its own, and of the node's rights only that to
+//! open disks of any owner.
+//! Does not: become another user, for it cannot. So a disk is looked at before it is opened.
+
+use super::command_line::{self, Uplink, UserNetwork};
+use super::confinement::{self, Entrance};
+use super::jail::Jail;
+use super::open_disk::{Process, QemuDisk};
+use super::running::{ORDERLY_END, QemuVm};
+use super::start::{distrust, in_use, launch};
+use super::{MONITOR_LIMIT, QemuOptions, direct, process};
+use crate::{LaunchError, RunningVm as _, VolumeDisk};
+use rustix::process::Signal;
+use rustix::thread::CapabilitySet;
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+
+/// One disk's.
+#[derive(Debug)]
+pub struct Daemon {
+    process: QemuVm,
+    directory: PathBuf,
+}
+
+impl Daemon {
+    /// Waits until the disk is free.
+    pub async fn close(&self) {
+        self.process.power_off().await;
+        self.process.ended().await;
+        remove(&self.directory);
+    }
+}
+
+impl Drop for Daemon {
+    fn drop(&mut self) {
+        self.process.dismiss();
+    }
+}
+
+/// Opens a disk, for reading alone unless it is to be written.
+pub async fn open(
+    options: &QemuOptions,
+    jail: &Jail,
+    disk: &VolumeDisk,
+) -> Result<QemuDisk, LaunchError> {
+    distrust(vec![disk.path()]).await?;
+    let (_, direct) = direct::open(&disk.path(), disk.writes).await?;
+    let name = disk.volume.id.to_string();
+    let directory = directories(options.run_directory()).join(&name);
+    let left = process::find(&directory, &name);
+    if left.map_err(LaunchError::io("look into", &directory))?.is_some() {
+        return Err(LaunchError::DiskInUse(disk.path()));
+    }
+    remove(&directory);
+    fs::create_dir_all(&directory).map_err(LaunchError::io("make", &directory))?;
+    let apart = jail.apart(UserNetwork::Restricted, Uplink::None);
+    // One that was dropped may still be on its way out of the last group.
+    let group = format!("berth-volume-{name}-{}", berth_node_base::randomness::word());
+    let (entrance, hold) = options.confiner.confine_disk_daemon(group, &directory).await?;
+    let rights = Some(CapabilitySet::DAC_OVERRIDE);
+    let confined = (Entrance { apart, rights, ..entrance }, hold);
+    let started =
+        launch(&options.storage_daemon, &directory, MONITOR_LIMIT, confined, vec![], |listeners| {
+            command_line::volumes::storage_daemon(disk, direct, listeners)
+        });
+    let process = started.await.map_err(|error| in_use(error, &disk.path()))?;
+    let daemon = Daemon { process, directory: directory.clone() };
+    Ok(QemuDisk {
+        monitor: daemon.process.monitor().await.map_err(LaunchError::Monitor)?,
+        run_directory: directory,
+        serial: disk.volume.id.serial(),
+        server: Default::default(),
+        process: Process::Daemon(Box::new(daemon)),
+    })
+}
+
+/// Ends what an earlier node left.
+pub async fn sweep(run_directory: &Path) {
+    for entry in fs::read_dir(directories(run_directory)).into_iter().flatten().flatten() {
+        let directory = entry.path();
+        match process::find(&directory, &entry.file_name().to_string_lossy()) {
+            Ok(Some(left)) => {
+                let told = left.signal(Signal::TERM);
+                let ended = tokio::time::timeout(ORDERLY_END, left.ended()).await;
+                if told.is_err() || ended.is_err() {
+                    left.end().await;
+                }
+            }
+            Ok(None) => {}
+            Err(error) => {
+                let directory = directory.display();
+                tracing::warn!(%directory, %error, "cannot end who has a disk open");
+            }
+        }
+        confinement::forget(&directory).await;
+        remove(&directory);
+    }
+}
+
+fn directories(run_directory: &Path) -> PathBuf {
+    run_directory.join("disks")
+}
+
+fn remove(directory: &Path) {
+    match fs::remove_dir_all(directory) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => {
+            let directory = directory.display();
+            tracing::warn!(%directory, %error, "cannot remove what is left of an open disk");
+        }
+        Ok(()) | Err(_) => {}
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::confinement::{Confiner, Groups, GroupsOptions};
+    use super::super::volumes;
+    use super::*;
+    use crate::OpenDisk as _;
+    use berth_model::{Bytes, HostId};
+    use std::sync::Arc;
+
+    /// What a node does until it is killed.
+    fn node(work: impl Future<Output = ()>) {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+        runtime.unwrap().block_on(work);
+    }
+
+    #[test]
+    fn it_has_one_right_and_a_group_that_goes_with_it_whichever_node_ends_it() {
+        let root = tempfile::tempdir().unwrap();
+        let groups = GroupsOptions {
+            parent: "/".into(),
+            host_name: "disk-test".to_owned(),
+            host: HostId::from_bytes(rand::random()),
+            memory: Bytes::gib(1),
+        };
+        let groups = Arc::new(Groups::open(&groups).unwrap());
+        let mut options = QemuOptions::new(PathBuf::new(), root.path().into());
+        options.confiner = Confiner::new(Ok(groups.clone()), None);
+        let jail = options.jail("7.2").unwrap();
+        let disk = volumes::disk(root.path(), 1, Bytes::mib(16));
+        fs::create_dir_all(&disk.directory).unwrap();
+        for closes in [true, false] {
+            node(async {
+                volumes::make(&options.makers(), std::slice::from_ref(&disk)).await.unwrap();
+                let open = open(&options, &jail, &disk).await.unwrap();
+                let name = disk.volume.id.to_string();
+                let pid = process::find(&open.run_directory, &name).unwrap().unwrap().pid();
+                let told = |file| fs::read_to_string(format!("/proc/{pid}/{file}")).unwrap();
+                let (status, group) = (told("status"), told("cgroup"));
+                for line in ["CapPrm:\t0000000000000002\n", "NoNewPrivs:\t1\n"] {
+                    assert!(status.contains(line), "{status}");
+                }
+                assert!(group.contains(&format!("/berth-volume-{name}-")), "{group}");
+                if closes { open.close().await } else { std::mem::forget(open) }
+            });
+            if !closes {
+                node(sweep(options.run_directory()));
+            }
+            groups.close();
+            let left = groups.directories("").into_iter().find(|group| group.exists());
+            assert_eq!(left, None, "something is in it");
+        }
+    }
+}

@@ -1,0 +1,302 @@
+//! Disks of volumes: made for the first container VM that has one, grown under whoever has it, and put back to a
+//! snapshot.
+//!
+//! ```text
+//! <datastore>/blanks/empty-volume-<bytes>.qcow2     an empty file system, made once a size
+//! <datastore>/volumes/<folder>/<id>/volume.qcow2    a copy of that
+//! ```
+//! Promises: a disk appears whole or not at all, and lasts; one that should be there is never made anew; none
+//! shrinks.
+//! Does not: delete, or know who may have a disk.
+
+use super::block_node::{Node, snapshot};
+use super::delta::{self, Makers};
+use super::qmp::Monitor;
+use super::{command_line, in_use, program};
+use crate::{LaunchError, MonitorError, VolumeDisk};
+use berth_model::{VolumeSnapshot, VolumeState};
+use berth_node_base::files::sync_directory;
+use serde_json::{Value, json};
+use std::io;
+use std::path::Path;
+
+/// Of the file system.
+const LABEL: &str = "volume";
+
+/// Makes those that nobody had before.
+pub async fn make(makers: &Makers, disks: &[VolumeDisk]) -> Result<(), LaunchError> {
+    for disk in disks {
+        let path = disk.path();
+        match disk.volume.state {
+            VolumeState::Planned => make_one(makers, disk, &path).await?,
+            VolumeState::Ready | VolumeState::Removing if delta::exists(&path).await? => {}
+            VolumeState::Ready | VolumeState::Removing => {
+                return Err(LaunchError::VolumeMissing { name: disk.volume.name.clone(), path });
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Also finishes what a start that was cut short has left.
+async fn make_one(makers: &Makers, disk: &VolumeDisk, path: &Path) -> Result<(), LaunchError> {
+    let made = if delta::exists(path).await? { Ok(()) } else { fill(makers, disk, path).await };
+    delta::tidy(path, made).await?;
+    // The fleet will soon count on it, also after a loss of power.
+    let directory = disk.directory.clone();
+    let keep = move || sync_directory(&directory).map_err(LaunchError::io("write", &directory));
+    delta::off_thread(path, keep).await
+}
+
+async fn fill(makers: &Makers, disk: &VolumeDisk, path: &Path) -> Result<(), LaunchError> {
+    let size = disk.volume.size;
+    if !size.0.is_power_of_two() {
+        // Nobody removes blanks, so there is none for each number that a client thinks of.
+        return delta::make_file_system(makers, path, size, LABEL).await;
+    }
+    // Of `<datastore>/volumes/<folder>/<id>`.
+    let datastore = disk.directory.ancestors().nth(3).unwrap_or(&disk.directory);
+    let blanks = datastore.join("blanks");
+    tokio::fs::create_dir_all(&blanks).await.map_err(LaunchError::io("make directory", &blanks))?;
+    // Earlier releases made `volume-<bytes>.qcow2`, which has a `lost+found`.
+    let blank = blanks.join(format!("empty-{LABEL}-{}.qcow2", size.0));
+    if !delta::exists(&blank).await? {
+        delta::make_file_system(makers, &blank, size, LABEL).await?;
+    }
+    delta::copy(blank, path).await
+}
+
+/// Gives the disk its volume's size, under a machine that has it open for writing.
+pub async fn grow(monitor: &Monitor, disk: &VolumeDisk) -> Result<(), MonitorError> {
+    if !disk.writes {
+        return Ok(());
+    }
+    let (node, size) = (Node::of(monitor, &disk.volume.id.serial()).await?, disk.volume.size);
+    if node.size < size {
+        // QEMU does not grow a disk with marks that are not good, which nobody needs either.
+        let bad = node.bitmaps.iter().filter(|(_, good)| !**good);
+        let bad: Vec<&str> = bad.map(|(name, _)| name.as_str()).collect();
+        node.forget(monitor, &bad).await?;
+        let arguments = json!({ "node-name": node.name, "size": size.0 });
+        monitor.execute("block_resize", arguments).await?;
+    }
+    Ok(())
+}
+
+/// Makes a disk of what is in a file; it appears whole, and lasts once its directory is written.
+pub async fn from_raw(image_tool: &Path, raw: &Path, disk: &Path) -> Result<(), LaunchError> {
+    delta::from_raw(image_tool, raw, disk).await
+}
+
+/// By which [`revert`] knows a snapshot: QEMU looks for a number first, and names may be numbers,
+/// too.
+pub async fn number_of(
+    image_tool: &Path,
+    disk: &Path,
+    snapshot: &str,
+) -> Result<String, LaunchError> {
+    let all = listed(image_tool, disk).await?;
+    let number =
+        all.into_iter().find(|(_, known)| known.name == snapshot).map(|(number, _)| number);
+    number.ok_or_else(|| LaunchError::ProgramFailed {
+        program: image_tool.display().to_string(),
+        last_words: format!("the disk has no snapshot {snapshot}"),
+    })
+}
+
+/// Puts back what was in a disk that nobody has open, and its size. It must have no marks. Where
+/// this fails, but for a disk in use, that may be half done.
+pub async fn revert(image_tool: &Path, disk: &Path, number: &str) -> Result<(), LaunchError> {
+    let words = ["snapshot", "-q", "-a", number, &alone(disk, true)];
+    let reverted = program::output(image_tool, "qemu-utils", words).await;
+    reverted.map(drop).map_err(|error| in_use(delta::full(error, disk), disk))
+}
+
+/// What snapshots a disk has, the oldest first; none if somebody writes it.
+pub async fn snapshots(image_tool: &Path, disk: &Path) -> Result<Vec<VolumeSnapshot>, LaunchError> {
+    match listed(image_tool, disk).await {
+        Ok(all) => Ok(all.into_iter().map(|(_, snapshot)| snapshot).collect()),
+        Err(LaunchError::DiskInUse(_)) => Ok(Vec::new()),
+        Err(error) => Err(error),
+    }
+}
+
+/// Each with the number that the disk knows it by.
+async fn listed(
+    image_tool: &Path,
+    disk: &Path,
+) -> Result<Vec<(String, VolumeSnapshot)>, LaunchError> {
+    let words = ["info", "--output=json", &alone(disk, false)];
+    let said = program::output(image_tool, "qemu-utils", words).await;
+    let said = said.map_err(|error| in_use(error, disk))?;
+    let read = || {
+        let said: Value = serde_json::from_slice(&said).ok()?;
+        let Some(all) = said.get("snapshots") else { return Some(Vec::new()) };
+        let one =
+            |said: &Value| Some((Value::as_str(said.get("id")?)?.to_owned(), snapshot(said)?));
+        all.as_array()?.iter().map(one).collect()
+    };
+    let malformed = io::ErrorKind::InvalidData;
+    read().ok_or_else(|| LaunchError::io("read the snapshots of", disk)(malformed.into()))
+}
+
+/// How `qemu-img` is told of a disk, so that it opens no other that the disk names.
+fn alone(disk: &Path, writes: bool) -> String {
+    format!("json:{}", command_line::volumes::content_of("disk", writes, disk, false))
+}
+
+#[cfg(test)]
+pub(super) use tests::disk;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use berth_model::{
+        Bytes, DatastoreId, EndpointId, Epoch, Meta, Timestamp, Volume, VolumeId, VolumePlace,
+    };
+    use std::ffi::OsStr;
+    use std::fs;
+
+    /// Of a new volume, for a container VM that writes it.
+    pub fn disk(datastore: &Path, number: u8, size: Bytes) -> VolumeDisk {
+        let id = VolumeId::from_bytes([number; 16]);
+        let folder = "main".to_owned();
+        let volume = Volume {
+            id,
+            name: format!("data-{number}"),
+            store: "default".to_owned(),
+            place: VolumePlace::Disk { datastore: DatastoreId::from_bytes([1; 16]), folder },
+            size,
+            options: Default::default(),
+            anonymous: false,
+            state: VolumeState::Planned,
+            epoch: Epoch(1),
+            snapshots: Vec::new(),
+            backups: Default::default(),
+            job: None,
+            meta: Meta {
+                endpoint: EndpointId::SYSTEM,
+                created: 1,
+                modified: 1,
+                created_at: Timestamp(1),
+                labels: Default::default(),
+            },
+        };
+        let directory = datastore.join("volumes/main").join(id.to_string());
+        VolumeDisk { volume, directory, writes: true }
+    }
+
+    async fn check(disk: &VolumeDisk) -> Result<(), LaunchError> {
+        let makers = Makers {
+            image_tool: "qemu-img".into(),
+            format_tool: "mkfs.ext4".into(),
+            scratch: "".into(),
+        };
+        fs::create_dir_all(&disk.directory).unwrap();
+        make(&makers, std::slice::from_ref(disk)).await
+    }
+
+    #[tokio::test]
+    async fn a_new_volume_is_an_empty_disk_that_stands_alone() {
+        let root = tempfile::tempdir().unwrap();
+        for (number, mib) in [(1, 64), (2, 64), (3, 48)] {
+            let disk = disk(root.path(), number, Bytes::mib(mib));
+            check(&disk).await.unwrap();
+            let path = disk.path();
+            let words = ["info".as_ref(), "--output=json".as_ref(), path.as_os_str()];
+            let info = program::output(Path::new("qemu-img"), "qemu-utils", words).await.unwrap();
+            let info: serde_json::Value = serde_json::from_slice(&info).unwrap();
+            assert_eq!(info["virtual-size"], mib << 20);
+            assert_eq!(info["backing-filename"], serde_json::Value::Null);
+            let files = fs::read_dir(&disk.directory).unwrap().count();
+            assert_eq!(files, 1, "nothing half made is left");
+            let script =
+                r#"qemu-img convert -O raw "$0" "$1" && debugfs -R 'ls -p' "$1" | cut -d/ -f6"#;
+            let raw = root.path().join("raw");
+            let words = ["-c".as_ref(), script.as_ref(), path.as_os_str(), raw.as_os_str()];
+            let names = program::output(Path::new("sh"), "dash", words).await.unwrap();
+            assert_eq!(String::from_utf8_lossy(&names).trim(), ".\n..");
+        }
+        let blanks = fs::read_dir(root.path().join("blanks")).unwrap().count();
+        assert_eq!(blanks, 1, "there is none for a size that few have");
+    }
+
+    #[tokio::test]
+    async fn after_a_making_that_was_cut_short_at_any_step_the_next_one_leaves_one_whole_disk() {
+        let root = tempfile::tempdir().unwrap();
+        let disk = disk(root.path(), 1, Bytes::mib(16));
+        let (path, blanks) = (disk.path(), root.path().join("blanks"));
+        let blank = blanks.join("empty-volume-16777216.qcow2");
+        let begun = |target: &Path| {
+            let name = target.file_name().unwrap().to_string_lossy();
+            target.with_file_name(format!(".{name}.00000000.1.0"))
+        };
+        for step in 0..=4 {
+            check(&disk).await.unwrap();
+            match step {
+                0 => {
+                    fs::remove_file(&path).unwrap();
+                    fs::rename(&blank, begun(&blank)).unwrap();
+                }
+                1 => fs::remove_file(&path).unwrap(),
+                2 => fs::rename(&path, begun(&path)).unwrap(),
+                // It had its name, and no content yet when the power went.
+                3 => fs::write(&path, "").unwrap(),
+                _ => fs::hard_link(&path, begun(&path)).unwrap(),
+            }
+            check(&disk).await.unwrap();
+            assert_eq!(
+                berth_node_base::qcow2::header(&path).unwrap().size,
+                disk.volume.size,
+                "step {step}"
+            );
+            for directory in [&disk.directory, &blanks] {
+                let files = fs::read_dir(directory).unwrap().count();
+                assert_eq!(files, 1, "step {step}: something half made is left");
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn a_disk_that_is_there_is_left_alone_and_a_lost_one_is_never_made_anew() {
+        let root = tempfile::tempdir().unwrap();
+        let mut disk = disk(root.path(), 1, Bytes::mib(16));
+        check(&disk).await.unwrap();
+        fs::write(disk.path(), b"written by a guest").unwrap();
+        check(&disk).await.unwrap();
+        assert_eq!(fs::read(disk.path()).unwrap(), b"written by a guest");
+
+        disk.volume.state = VolumeState::Ready;
+        fs::remove_file(disk.path()).unwrap();
+        let text = check(&disk).await.unwrap_err().to_string();
+        assert!(text.starts_with("the disk of volume data-1 is missing at "), "{text}");
+        assert!(!disk.path().exists());
+    }
+
+    #[tokio::test]
+    async fn a_disk_is_put_back_to_the_snapshot_of_that_name() {
+        let root = tempfile::tempdir().unwrap();
+        let (raw, path) = (root.path().join("raw"), root.path().join("volume.qcow2"));
+        let tool = Path::new("qemu-img");
+        fs::write(&raw, vec![1_u8; 1 << 20]).unwrap();
+        from_raw(tool, &raw, &path).await.unwrap();
+        // Numbers of these are 1 and 2.
+        for (name, size) in [("2", "2M"), ("1", "3M")] {
+            let (image, snapshot) = (path.as_os_str(), ["snapshot", "-c", name].map(OsStr::new));
+            let words = snapshot.into_iter().chain([image]);
+            program::output(tool, "qemu-utils", words).await.unwrap();
+            let words = ["resize".as_ref(), "-q".as_ref(), image, size.as_ref()];
+            program::output(tool, "qemu-utils", words).await.unwrap();
+        }
+        let taken = snapshots(tool, &path).await.unwrap();
+        let names: Vec<&str> = taken.iter().map(|snapshot| snapshot.name.as_str()).collect();
+        assert_eq!(names, ["2", "1"]);
+        for (name, mib) in [("1", 2), ("2", 1)] {
+            let number = number_of(tool, &path, name).await.unwrap();
+            revert(tool, &path, &number).await.unwrap();
+            assert_eq!(berth_node_base::qcow2::header(&path).unwrap().size, Bytes::mib(mib));
+        }
+        let text = number_of(tool, &path, "3").await.unwrap_err().to_string();
+        assert!(text.ends_with("the disk has no snapshot 3"), "{text}");
+    }
+}

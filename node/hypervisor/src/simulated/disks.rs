@@ -1,0 +1,88 @@
+//! Locks on disks, as QEMU keeps them: one machine writes, or any number of them read. And what QEMU would keep in
+//! the disks of volumes.
+
+use crate::{Ended, LaunchError};
+use berth_model::{VolumeId, VolumeSnapshot};
+use dashmap::DashMap;
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use tokio::sync::watch;
+
+#[derive(Debug, Default)]
+pub struct Disks {
+    /// With the machines that opened each.
+    held: DashMap<PathBuf, Vec<Holder>>,
+    pub kept: DashMap<VolumeId, Kept>,
+}
+
+/// What lies in the disk of a volume beside its content.
+#[derive(Debug, Default)]
+pub struct Kept {
+    pub snapshots: Vec<VolumeSnapshot>,
+    pub marks: BTreeMap<String, bool>,
+    /// Where it is being copied to.
+    pub copy: Option<PathBuf>,
+}
+
+/// It holds the disk until its end is told.
+#[derive(Debug)]
+struct Holder {
+    writes: bool,
+    ended: watch::Receiver<Option<Ended>>,
+}
+
+impl Disks {
+    /// Opens all of `disks`, each told with whether it is written, or none.
+    pub fn open(
+        &self,
+        disks: &[(PathBuf, bool)],
+        ended: &watch::Receiver<Option<Ended>>,
+    ) -> Result<(), LaunchError> {
+        for (path, writes) in disks {
+            let mut holders = self.held.entry(path.clone()).or_default();
+            holders.retain(|holder| holder.ended.borrow().is_none());
+            if holders.iter().any(|holder| *writes || holder.writes) {
+                return Err(LaunchError::DiskInUse(path.clone()));
+            }
+        }
+        for (path, writes) in disks {
+            let holder = Holder { writes: *writes, ended: ended.clone() };
+            self.held.entry(path.clone()).or_default().push(holder);
+        }
+        Ok(())
+    }
+
+    /// Lets go of all that were opened with `ended`.
+    pub fn close(&self, ended: &watch::Receiver<Option<Ended>>) {
+        for mut holders in self.held.iter_mut() {
+            holders.retain(|holder| !holder.ended.same_channel(ended));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_machine_writes_a_disk_or_any_number_read_it() {
+        let disks = Disks::default();
+        let open = |writes| {
+            let (machine, ended) = watch::channel(None);
+            disks.open(&[("/d/volume".into(), writes)], &ended).map(|()| machine)
+        };
+        let end = |machine: watch::Sender<_>| machine.send_replace(Some(Ended::default()));
+        let writer = open(true).unwrap();
+        for writes in [true, false] {
+            let text = open(writes).unwrap_err().to_string();
+            assert!(text.starts_with("disk /d/volume is in use"), "{text}");
+        }
+        end(writer);
+        let readers = [false; 2].map(|writes| open(writes).unwrap());
+        assert!(open(true).is_err());
+        for reader in readers {
+            end(reader);
+        }
+        assert!(open(true).is_ok());
+    }
+}

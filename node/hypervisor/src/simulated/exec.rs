@@ -1,0 +1,113 @@
+//! Processes beside the scripted one: they play the same steps, but only those that take no time, and
+//! `cat`, which gives back its input until that ends. With `never-ready` one does not start, and with `mute`
+//! it takes no input and does not end.
+
+use super::script::{Script, Step};
+use berth_model::container::exec::{FromExec, OUTPUT_WINDOW, ToExec, output_cost};
+use berth_model::guest::{ExitCause, ProcessSpec, STDIN_WINDOW, StartFailure};
+use berth_model::stream::OutputStream;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, VecDeque};
+
+const SIGTERM: u8 = 15;
+
+/// Those that are still there.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Beside(BTreeMap<u32, Cat>);
+
+/// It says no more than it has credit for, as an agent does, and takes no more than it can say.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+struct Cat {
+    held: VecDeque<Vec<u8>>,
+    given_back: u64,
+    said: u64,
+    credit: u64,
+    eof: bool,
+}
+
+impl Cat {
+    fn go_on(&mut self) -> Vec<FromExec> {
+        let mut all = Vec::new();
+        while let Some(bytes) = self.held.pop_front() {
+            let cost = output_cost(bytes.len());
+            if self.said + cost > self.credit {
+                self.held.push_front(bytes);
+                break;
+            }
+            (self.said, self.given_back) = (self.said + cost, self.given_back + bytes.len() as u64);
+            all.push(FromExec::Output { stream: OutputStream::Stdout, bytes });
+            all.push(FromExec::StdinCredit { upto: self.given_back + STDIN_WINDOW });
+        }
+        if self.eof && self.held.is_empty() {
+            all.push(FromExec::Exited(ExitCause::Code(0)));
+        }
+        all
+    }
+}
+
+impl Beside {
+    /// What follows from what the node says, in order.
+    pub fn hear(&mut self, exec: u32, say: ToExec) -> Vec<FromExec> {
+        match say {
+            ToExec::Start(process) => return self.start(exec, &process),
+            ToExec::Errand(_) => {
+                let text = "a script has no files".to_owned();
+                return vec![FromExec::StartFailed(StartFailure { code: 126, text })];
+            }
+            ToExec::Resize { .. } => return vec![],
+            ToExec::Stdin(_) | ToExec::Eof | ToExec::Leave | ToExec::OutputCredit { .. } => {}
+        }
+        let Some(cat) = self.0.get_mut(&exec) else { return vec![] };
+        match say {
+            ToExec::Stdin(bytes) => cat.held.push_back(bytes),
+            ToExec::OutputCredit { upto } => cat.credit = upto,
+            ToExec::Eof => cat.eof = true,
+            // Nobody reads it any more.
+            ToExec::Leave => (cat.eof, cat.credit) = (true, u64::MAX),
+            ToExec::Start(_) | ToExec::Errand(_) | ToExec::Resize { .. } => {}
+        }
+        let said = cat.go_on();
+        if matches!(said.last(), Some(FromExec::Exited(_))) {
+            self.0.remove(&exec);
+        }
+        said
+    }
+
+    fn start(&mut self, exec: u32, process: &ProcessSpec) -> Vec<FromExec> {
+        let mut said = vec![FromExec::Started { pid: 3 }];
+        for step in Script::read(&process.arguments).0 {
+            let (stream, text) = match step {
+                Step::Print(text) => (OutputStream::Stdout, text),
+                Step::Warn(text) => (OutputStream::Stderr, text),
+                Step::Exit(code) => {
+                    said.push(FromExec::Exited(ExitCause::Code(code)));
+                    return said;
+                }
+                Step::Missing => {
+                    let text = "exec: \"missing\": executable file not found in $PATH".to_owned();
+                    return vec![FromExec::StartFailed(StartFailure { code: 127, text })];
+                }
+                Step::Cat => {
+                    self.0.insert(exec, Cat { credit: OUTPUT_WINDOW, ..Cat::default() });
+                    return said;
+                }
+                Step::NeverReady => return vec![],
+                Step::Mute => return said,
+                Step::Sleep(_)
+                | Step::Settle(_)
+                | Step::Stubborn
+                | Step::Immortal
+                | Step::Vanish
+                | Step::FailLaunch
+                | Step::FailSetup
+                | Step::Forever => {
+                    said.push(FromExec::Exited(ExitCause::Signal(SIGTERM)));
+                    return said;
+                }
+            };
+            said.push(FromExec::Output { stream, bytes: text.into_bytes() });
+        }
+        said.push(FromExec::Exited(ExitCause::Code(0)));
+        said
+    }
+}

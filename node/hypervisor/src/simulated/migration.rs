@@ -1,0 +1,111 @@
+//! A scripted guest on its way to another hypervisor, which may be of another process.
+//!
+//! With a bandwidth it takes as long as its machine's memory would, and says blanks meanwhile.
+
+use super::SimulatedVm;
+use super::guest::{Control, Saved};
+use crate::{GuestStream, Mobile, MonitorError};
+use berth_model::{Bytes, Timestamp};
+use std::io;
+use std::sync::PoisonError;
+use std::time::Duration;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::sync::{oneshot, watch};
+use tokio::task::AbortHandle;
+
+/// Between two blanks.
+const BEAT: Duration = Duration::from_millis(100);
+
+/// State that goes out or comes in.
+#[derive(Debug)]
+pub struct Flow {
+    task: AbortHandle,
+    /// When that was over; without a sender if it failed.
+    done: watch::Receiver<Option<Timestamp>>,
+}
+
+impl SimulatedVm {
+    /// Has a guest that has not begun read another's state from the stream that is answered.
+    pub(super) fn listen(&self) -> Box<dyn GuestStream> {
+        let (ours, mut theirs) = tokio::io::duplex(super::PIPE);
+        let controls = self.controls.clone();
+        self.begin(async move {
+            let mut text = Vec::new();
+            theirs.read_to_end(&mut text).await.ok()?;
+            let saved: Saved = serde_json::from_slice(&text).ok()?;
+            controls.send(Control::Load(Box::new(saved))).ok()?;
+            Some(berth_node_base::clock::now())
+        });
+        Box::new(ours)
+    }
+
+    fn begin(&self, work: impl Future<Output = Option<Timestamp>> + Send + 'static) {
+        let (tell, done) = watch::channel(None);
+        let task = tokio::spawn(async move {
+            tell.send_replace(work.await);
+        });
+        let flow = Flow { task: task.abort_handle(), done };
+        *self.flow.lock().unwrap_or_else(PoisonError::into_inner) = Some(flow);
+    }
+
+    async fn flown(&self) -> Result<Timestamp, MonitorError> {
+        let done = |flow: &Option<Flow>| flow.as_ref().map(|flow| flow.done.clone());
+        let done = done(&self.flow.lock().unwrap_or_else(PoisonError::into_inner));
+        let mut done = done.ok_or(MonitorError::Closed)?;
+        let at = done.wait_for(Option::is_some).await.ok().and_then(|at| *at);
+        at.ok_or(MonitorError::Closed)
+    }
+}
+
+#[async_trait::async_trait]
+impl Mobile for SimulatedVm {
+    async fn has_balloon(&self) -> Result<bool, MonitorError> {
+        Ok(false)
+    }
+
+    async fn send(&self, bandwidth: Option<Bytes>) -> Result<Box<dyn GuestStream>, MonitorError> {
+        let (ours, mut theirs) = tokio::io::duplex(super::PIPE);
+        let beats = bandwidth.map_or(0, |bandwidth| self.plan.memory.0 * 10 / bandwidth.0.max(1));
+        let (controls, disks, ended) =
+            (self.controls.clone(), self.disks.clone(), self.ended.clone());
+        self.begin(async move {
+            for _ in 0..beats {
+                theirs.write_all(b" ").await.ok()?;
+                tokio::time::sleep(BEAT).await;
+            }
+            let (answer, saved) = oneshot::channel();
+            controls.send(Control::Halt(answer)).ok()?;
+            let halted_at = berth_node_base::clock::now();
+            let text = serde_json::to_vec(&saved.await.ok()?).ok()?;
+            if theirs.write_all(&text).await.is_err() {
+                controls.send(Control::GoOn).ok()?;
+                return None;
+            }
+            disks.close(&ended);
+            Some(halted_at)
+        });
+        Ok(Box::new(ours))
+    }
+
+    async fn gone_out(&self) -> Result<Timestamp, MonitorError> {
+        self.flown().await
+    }
+
+    async fn came_in(&self) -> Result<(), MonitorError> {
+        self.flown().await.map(drop)
+    }
+
+    async fn go_on(&self) -> Result<(), MonitorError> {
+        if let Some(flow) = self.flow.lock().unwrap_or_else(PoisonError::into_inner).take() {
+            flow.task.abort();
+        }
+        self.disks.close(&self.ended);
+        let opened = self.disks.open(&super::disks_of(&self.plan), &self.ended);
+        opened.map_err(|error| MonitorError::Io(io::Error::other(error.to_string())))?;
+        self.controls.send(Control::GoOn).map_err(|_| MonitorError::Closed)
+    }
+
+    async fn announce(&self) -> Result<(), MonitorError> {
+        Ok(())
+    }
+}

@@ -1,0 +1,284 @@
+//! A hypervisor without machines: each container VM plays a script, for benchmarks, simulations and the
+//! tests of the actor.
+//!
+//! The script is the container's command, steps separated by `;`, a leading `sh -c` ignored:
+//!
+//! | step | does |
+//! |---|---|
+//! | `print TEXT`, `warn TEXT` | one line on stdout, stderr |
+//! | `sleep SECONDS` | waits, by the runtime's clock, which tests may hold |
+//! | `cat` | stdin to stdout, until stdin ends |
+//! | `exit CODE` | ends the process |
+//! | `settle SECONDS` | from now on the guest writes its disk for so long once its process has ended |
+//! | `stubborn` | from now on no signal but SIGKILL ends it |
+//! | `immortal` | not even that |
+//! | `vanish` | the machine ends without a word |
+//! | `fail-launch`, `never-ready`, `fail-setup`, `missing`, `mute` | the machine does not start, the agent never comes, the surroundings cannot be made, the program is not found, the agent falls silent |
+//!
+//! Anything else runs until a signal ends it, which a paused process hears when it goes on. The guest's half
+//! of the protocol is the real one.
+//!
+//! There is no cable to the switch, though a guest says that it has the NICs that it is told of.
+//!
+//! NUMA nodes and shares are taken and kept, and change nothing. Disks are locked as QEMU locks them, and none
+//! is made; what is done to an open one is remembered.
+//!
+//! Promises: what [`Hypervisor`] promises, within one process. Does not: outlive it, but by a migration.
+
+mod disks;
+mod exec;
+mod guest;
+mod migration;
+mod open_disk;
+mod script;
+
+use super::{
+    Awaiting, BootSlot, Deadlines, Ended, GuestStream, Hypervisor, LaunchError, LaunchPlan,
+    MonitorError, OpenDisk, ProcessUsage, RunningVm, VolumeDisk, until_ended,
+};
+use berth_model::cluster::host::Accelerator;
+use berth_model::{Bytes, Shares, VolumeId};
+use berth_node_base::syslog::SyslogOptions;
+use dashmap::DashMap;
+use disks::Disks;
+use guest::Control;
+use migration::Flow;
+use open_disk::SimulatedDisk;
+use script::{Script, Step};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use tokio::io::DuplexStream;
+use tokio::sync::{mpsc, watch};
+
+/// What a connection to the agent's port holds on its way.
+const PIPE: usize = 64 << 10;
+
+#[derive(Debug)]
+pub struct Simulated {
+    deadlines: Deadlines,
+    log_limit: Bytes,
+    syslog: SyslogOptions,
+    machines: DashMap<PathBuf, Arc<SimulatedVm>>,
+    disks: Arc<Disks>,
+}
+
+impl Simulated {
+    pub fn new(deadlines: Deadlines, log_limit: Bytes) -> Simulated {
+        let (syslog, machines) = (SyslogOptions::default(), DashMap::new());
+        Simulated { deadlines, log_limit, syslog, machines, disks: Arc::default() }
+    }
+
+    pub fn with_syslog(self, syslog: SyslogOptions) -> Simulated {
+        Simulated { syslog, ..self }
+    }
+
+    /// What was ordered of the machine last launched in `run_directory`.
+    pub fn plan_in(&self, run_directory: &Path) -> Option<LaunchPlan> {
+        self.machines.get(run_directory).map(|machine| machine.plan.clone())
+    }
+
+    /// What the machine last launched in `run_directory` weighs.
+    pub fn shares_in(&self, run_directory: &Path) -> Option<watch::Receiver<Shares>> {
+        self.machines.get(run_directory).map(|machine| machine.shares.subscribe())
+    }
+
+    /// How many machines run.
+    pub fn running(&self) -> usize {
+        self.machines.iter().filter(|machine| machine.ended.borrow().is_none()).count()
+    }
+
+    /// One that is `awaiting` another's state is halted, and has no disks yet.
+    fn begin(&self, plan: &LaunchPlan, awaiting: bool) -> Result<Arc<SimulatedVm>, LaunchError> {
+        let script = Script::of(&plan.spec);
+        if script.begins_with(Step::FailLaunch) {
+            return Err(LaunchError::NotStarted { last_words: "the script says so".to_owned() });
+        }
+        let (tell, ended) = watch::channel(None);
+        if !awaiting {
+            self.disks.open(&disks_of(plan), &ended)?;
+        }
+        let (links, connections) = mpsc::unbounded_channel();
+        let (controls, controlled) = mpsc::unbounded_channel();
+        let (cut, power) = watch::channel(true);
+        let vm = Arc::new(SimulatedVm {
+            plan: plan.clone(),
+            links,
+            controls,
+            flow: Mutex::default(),
+            ended,
+            power: cut,
+            executing: AtomicBool::new(true),
+            shares: watch::Sender::new(plan.spec.demand.shares),
+            disks: self.disks.clone(),
+        });
+        self.machines.insert(plan.run_directory.clone(), vm.clone());
+        let log = plan.log.clone();
+        tokio::spawn(async move {
+            let by_guest = guest::run(script, &log, connections, controlled, power, awaiting).await;
+            tell.send_replace(Some(Ended { by_guest, last_words: String::new() }));
+        });
+        Ok(vm)
+    }
+}
+
+/// Each with whether it is written.
+fn disks_of(plan: &LaunchPlan) -> Vec<(PathBuf, bool)> {
+    let volumes = plan.volumes.iter().map(|disk| (disk.path(), disk.writes));
+    volumes.chain([(plan.delta.clone(), true)]).collect()
+}
+
+impl Default for Simulated {
+    fn default() -> Self {
+        Simulated::new(Deadlines::default(), Bytes::gib(1))
+    }
+}
+
+#[async_trait::async_trait]
+impl Hypervisor for Simulated {
+    fn description(&self) -> String {
+        "simulated".to_owned()
+    }
+
+    fn accelerator(&self) -> Accelerator {
+        Accelerator::Simulated
+    }
+
+    fn deadlines(&self) -> Deadlines {
+        self.deadlines
+    }
+
+    fn log_limit(&self) -> Bytes {
+        self.log_limit
+    }
+
+    fn syslog(&self) -> &SyslogOptions {
+        &self.syslog
+    }
+
+    /// Nothing runs, so nothing is short; orders are kept, see [`Simulated::plan_in`].
+    fn weighs(&self) -> bool {
+        true
+    }
+
+    async fn prepare(&self, _plan: &LaunchPlan) -> Result<(), LaunchError> {
+        Ok(())
+    }
+
+    async fn boot_slot(&self) -> BootSlot {
+        BootSlot::default()
+    }
+
+    async fn launch(&self, plan: &LaunchPlan) -> Result<Arc<dyn RunningVm>, LaunchError> {
+        Ok(self.begin(plan, false)?)
+    }
+
+    fn compatibility(&self) -> String {
+        "simulated".to_owned()
+    }
+
+    async fn receive(&self, plan: &LaunchPlan, _balloon: bool) -> Result<Awaiting, LaunchError> {
+        let machine = self.begin(plan, true)?;
+        Ok(Awaiting { state: machine.listen(), machine })
+    }
+
+    async fn adopt(
+        &self,
+        run_directory: &Path,
+        _name: &str,
+    ) -> Result<Option<Arc<dyn RunningVm>>, LaunchError> {
+        let known = self.machines.get(run_directory).map(|machine| machine.value().clone());
+        let living = known.filter(|machine| machine.ended.borrow().is_none());
+        Ok(living.map(|machine| machine as Arc<dyn RunningVm>))
+    }
+
+    async fn weigh(&self, plan: &LaunchPlan, shares: Shares) {
+        if let Some(machine) = self.machines.get(&plan.run_directory) {
+            machine.shares.send_replace(shares);
+        }
+    }
+
+    /// Nothing is made ahead here.
+    fn expect_kind(&self, _: &berth_model::availability::witness::MachineKind) {}
+
+    async fn close(&self) {}
+
+    async fn open(&self, disk: &VolumeDisk) -> Result<Box<dyn OpenDisk>, LaunchError> {
+        let (closed, ended) = watch::channel(None);
+        self.disks.open(&[(disk.path(), disk.writes)], &ended)?;
+        Ok(Box::new(SimulatedDisk::new(disk, self.disks.clone(), ended, Some(closed))))
+    }
+}
+
+#[derive(Debug)]
+struct SimulatedVm {
+    plan: LaunchPlan,
+    links: mpsc::UnboundedSender<DuplexStream>,
+    controls: mpsc::UnboundedSender<Control>,
+    flow: Mutex<Option<Flow>>,
+    ended: watch::Receiver<Option<Ended>>,
+    power: watch::Sender<bool>,
+    executing: AtomicBool,
+    shares: watch::Sender<Shares>,
+    disks: Arc<Disks>,
+}
+
+#[async_trait::async_trait]
+impl RunningVm for SimulatedVm {
+    async fn guest_link(&self) -> io::Result<Box<dyn GuestStream>> {
+        let (ours, theirs) = tokio::io::duplex(PIPE);
+        self.links.send(theirs).map_err(|_| io::Error::from(io::ErrorKind::ConnectionRefused))?;
+        Ok(Box::new(ours))
+    }
+
+    async fn ended(&self) -> Ended {
+        until_ended(self.ended.clone()).await
+    }
+
+    async fn power_off(&self) {
+        self.power.send_replace(false);
+    }
+
+    async fn executing(&self) -> Result<bool, MonitorError> {
+        Ok(self.executing.load(Ordering::Relaxed))
+    }
+
+    async fn unstall(&self) -> Result<bool, MonitorError> {
+        Ok(false)
+    }
+
+    /// Scripts play on; only what [`Self::executing`] answers changes.
+    async fn pause(&self) -> Result<(), MonitorError> {
+        self.executing.store(false, Ordering::Relaxed);
+        Ok(())
+    }
+
+    async fn resume(&self) -> Result<(), MonitorError> {
+        self.executing.store(true, Ordering::Relaxed);
+        Ok(())
+    }
+
+    async fn grow(&self, _disk: &VolumeDisk) -> Result<(), MonitorError> {
+        Ok(())
+    }
+
+    fn cable(&self) -> Option<String> {
+        None
+    }
+
+    fn usage(&self) -> Option<ProcessUsage> {
+        None
+    }
+
+    async fn disk(&self, volume: VolumeId) -> Result<Option<Box<dyn OpenDisk>>, MonitorError> {
+        if self.ended.borrow().is_some() {
+            return Err(MonitorError::Closed);
+        }
+        let Some(disk) = self.plan.volumes.iter().find(|disk| disk.volume.id == volume) else {
+            return Ok(None);
+        };
+        let (disks, ended) = (self.disks.clone(), self.ended.clone());
+        Ok(Some(Box::new(SimulatedDisk::new(disk, disks, ended, None))))
+    }
+}

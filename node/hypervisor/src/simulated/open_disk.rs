@@ -1,0 +1,159 @@
+//! A volume's disk that is open: snapshots and marks are remembered, and it shows its file's bytes, if there is one.
+//! All of it may have changed.
+
+use super::disks::{Disks, Kept};
+use crate::disk::{MIRROR, content, pieces, place};
+use crate::{Ended, LaunchError, MonitorError, OpenDisk, Shown, VolumeDisk};
+use berth_model::{Bytes, VolumeSnapshot};
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io;
+use std::ops::Range;
+use std::os::unix::fs::FileExt as _;
+use std::path::Path;
+use std::sync::Arc;
+use tokio::sync::watch;
+
+#[derive(Debug)]
+pub struct SimulatedDisk {
+    disk: VolumeDisk,
+    disks: Arc<Disks>,
+    /// Of whoever has it open.
+    ended: watch::Receiver<Option<Ended>>,
+    /// `None` for a machine's.
+    closed: Option<watch::Sender<Option<Ended>>>,
+}
+
+impl SimulatedDisk {
+    pub fn new(
+        disk: &VolumeDisk,
+        disks: Arc<Disks>,
+        ended: watch::Receiver<Option<Ended>>,
+        closed: Option<watch::Sender<Option<Ended>>>,
+    ) -> SimulatedDisk {
+        SimulatedDisk { disk: disk.clone(), disks, ended, closed }
+    }
+
+    fn with<T>(&self, work: impl FnOnce(&mut Kept) -> T) -> Result<T, MonitorError> {
+        if self.ended.borrow().is_some() {
+            return Err(MonitorError::Closed);
+        }
+        Ok(work(&mut self.disks.kept.entry(self.disk.volume.id).or_default()))
+    }
+
+    fn let_go(&self) {
+        if let Some(closed) = &self.closed {
+            closed.send_replace(Some(Ended::default()));
+        }
+    }
+}
+
+impl Drop for SimulatedDisk {
+    fn drop(&mut self) {
+        self.let_go();
+    }
+}
+
+#[async_trait::async_trait]
+impl OpenDisk for SimulatedDisk {
+    async fn snapshots(&self) -> Result<Vec<VolumeSnapshot>, MonitorError> {
+        self.with(|kept| kept.snapshots.clone())
+    }
+
+    async fn take_snapshot(&self, name: &str) -> Result<(), MonitorError> {
+        self.with(|kept| {
+            if !kept.snapshots.iter().any(|snapshot| snapshot.name == name) {
+                let taken_at = berth_node_base::clock::now();
+                kept.snapshots.push(VolumeSnapshot { name: name.to_owned(), taken_at });
+            }
+        })
+    }
+
+    async fn drop_snapshot(&self, name: &str) -> Result<(), MonitorError> {
+        self.with(|kept| kept.snapshots.retain(|snapshot| snapshot.name != name))
+    }
+
+    async fn marks(&self) -> Result<BTreeMap<String, bool>, MonitorError> {
+        self.with(|kept| kept.marks.clone())
+    }
+
+    async fn show(&self, mark: &str, _base: Option<&str>) -> Result<Box<dyn Shown>, LaunchError> {
+        let writes = self.disk.writes;
+        let marked = self.with(|kept| writes.then(|| kept.marks.insert(mark.to_owned(), true)));
+        marked.map_err(LaunchError::Monitor)?;
+        let path = self.disk.path();
+        let file = match File::open(&path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+            opened => Some(opened.map_err(LaunchError::io("open", &path))?),
+        };
+        Ok(Box::new(SimulatedContent { file, size: self.disk.volume.size }))
+    }
+
+    async fn hide(&self, marks: &[String]) -> Result<(), MonitorError> {
+        let writes = self.disk.writes;
+        self.with(|kept| kept.marks.retain(|mark, _| !writes || !marks.contains(mark)))
+    }
+
+    async fn mirror(
+        &self,
+        target: &Path,
+        tell: &(dyn Fn(Bytes, Bytes) + Send + Sync),
+    ) -> Result<(), LaunchError> {
+        File::create(target).map_err(LaunchError::io("make", target))?;
+        let begun = self.with(|kept| kept.copy = Some(target.to_owned()));
+        begun.map_err(LaunchError::Monitor)?;
+        tell(self.disk.volume.size, self.disk.volume.size);
+        Ok(())
+    }
+
+    async fn halt(&self) -> Result<(), MonitorError> {
+        self.with(|_| ())
+    }
+
+    /// The machine has both disks until its end.
+    async fn end_mirror(&self, with_copy: bool) -> Result<(), MonitorError> {
+        if let Some(copy) = self.with(|kept| kept.copy.take())?
+            && with_copy
+            && let Err(error) = self.disks.open(&[(copy, self.disk.writes)], &self.ended)
+        {
+            let (command, reason) = (MIRROR.to_owned(), error.to_string());
+            return Err(MonitorError::Refused { command, reason });
+        }
+        Ok(())
+    }
+
+    async fn close(&self) {
+        self.let_go();
+    }
+}
+
+#[derive(Debug)]
+struct SimulatedContent {
+    file: Option<File>,
+    size: Bytes,
+}
+
+#[async_trait::async_trait]
+impl Shown for SimulatedContent {
+    fn size(&self) -> Bytes {
+        self.size
+    }
+
+    async fn changed(&mut self) -> io::Result<Vec<Range<u64>>> {
+        Ok(vec![pieces(self.size)])
+    }
+
+    async fn read(&mut self, piece: u64) -> io::Result<Option<Vec<u8>>> {
+        let (Some(file), place) = (&self.file, place(piece, self.size)) else { return Ok(None) };
+        let mut bytes = vec![0; (place.end - place.start) as usize];
+        let mut filled = 0;
+        while filled < bytes.len() {
+            match file.read_at(&mut bytes[filled..], place.start + filled as u64)? {
+                // The file is shorter than the disk.
+                0 => break,
+                count => filled += count,
+            }
+        }
+        Ok(content(bytes))
+    }
+}

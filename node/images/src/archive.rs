@@ -1,0 +1,265 @@
+//! The members of an image archive, read while it comes; `manifests` says which images they are.
+//!
+//! Which members are layers stands at an archive's end, so whatever may be one is taken for one, into the
+//! disk of the image that the archive will turn out to hold.
+//!
+//! Promises: a member that is missing is refused by its name; one that is no good matters only if an image
+//! needs it.
+
+use super::base_disk::Disk;
+use super::layers::{self, Label, ReadLayer};
+use super::packing::Packing;
+use super::spool::{Section, Spool, trouble};
+use super::{LoadError, Watcher};
+use berth_node_squashfs::StoreError;
+use berth_tar::{TarError, TarKind, TarStream};
+use std::cell::Cell;
+use std::collections::BTreeMap;
+use std::io::{self, Read};
+use std::sync::Arc;
+
+/// Bound of a manifest, an index or a config in bytes.
+const DOCUMENT_MAX: u64 = 4 << 20;
+/// Bound of all that are read of one archive, in bytes: manifests may name one again and again.
+const DOCUMENTS_MAX: u64 = 64 << 20;
+/// How far aliases and nested indexes are followed.
+pub(super) const DEPTH_MAX: usize = 8;
+/// A tar is at least this long.
+const BLOCK: u64 = 512;
+
+pub(super) enum Member {
+    Document(Section),
+    /// By its number in [`Archive::layers`].
+    Layer(usize),
+    Alias(String),
+}
+
+pub struct Archive {
+    pub(super) members: BTreeMap<String, Member>,
+    /// What came of members that looked like layers.
+    layers: Vec<Result<Arc<ReadLayer>, LoadError>>,
+    /// Bytes of documents that were read.
+    read: Cell<u64>,
+}
+
+impl Archive {
+    /// All of it, packed or not. `limit` bounds what it and each layer unpack to, in bytes.
+    pub fn read(
+        mut from: impl Read + Send,
+        limit: u64,
+        disk: &Disk,
+        watcher: &Watcher,
+    ) -> Result<Archive, LoadError> {
+        let mut start = Vec::new();
+        let begun = from.by_ref().take(4).read_to_end(&mut start);
+        begun.map_err(|error| LoadError::Archive(TarError::Io(error)))?;
+        let packing = Packing::of(&start);
+        let packed = packing != Packing::Plain;
+        let source = packing.unpack(io::Cursor::new(start).chain(from));
+        let mut bounded = Bounded { source, left: limit, over: false, damage: None };
+        let read = Archive::members(&mut bounded, limit, disk, watcher);
+        if packed || read.is_ok() {
+            // To its end, where its packing says whether all of it was right. Damage is told below.
+            let _ = io::copy(&mut bounded, &mut io::sink());
+        }
+        match bounded.damage {
+            _ if bounded.over => Err(LoadError::TooLarge { limit }),
+            Some(source) if packed => {
+                let (what, packing) = ("the archive".to_owned(), packing.name());
+                Err(LoadError::Packed { what, packing, source })
+            }
+            Some(source) => Err(LoadError::Archive(TarError::Io(source))),
+            None => read,
+        }
+    }
+
+    fn members(
+        from: impl Read + Send,
+        limit: u64,
+        disk: &Disk,
+        watcher: &Watcher,
+    ) -> Result<Archive, LoadError> {
+        let mut spool = Spool::create(&disk.datastore)?;
+        let mut stream = TarStream::new(from);
+        let (mut members, mut layers) = (BTreeMap::new(), Vec::new());
+        while let Some(entry) = stream.next_entry().map_err(LoadError::Archive)? {
+            watcher.go_on()?;
+            let path = String::from_utf8_lossy(&entry.path).into_owned();
+            let refused = |source| LoadError::Tree { layer: path.clone(), source };
+            disk.hold(&entry).map_err(refused)?;
+            let name = normal("", &path);
+            let member = match entry.kind {
+                TarKind::File => {
+                    let mut start = Vec::new();
+                    // Should it end early, the next header is not where it should be.
+                    let _ = stream.by_ref().take(4).read_to_end(&mut start);
+                    let layer = may_be_layer(&start, entry.size);
+                    let content = io::Cursor::new(start).chain(&mut stream);
+                    if layer {
+                        let short = name.rsplit('/').next().unwrap_or(&name);
+                        let short = short.chars().take(12).collect();
+                        let label = Label { name: path, short };
+                        let taken = layers::take(content, None, label, limit, disk, watcher);
+                        layers.push(taken.map(Arc::new));
+                        Member::Layer(layers.len() - 1)
+                    } else {
+                        match spool.keep(content) {
+                            Ok(section) => Member::Document(section),
+                            Err(StoreError::Write(error)) => {
+                                return Err(trouble(&disk.datastore, error));
+                            }
+                            Err(StoreError::Read(_)) => continue,
+                        }
+                    }
+                }
+                TarKind::Link(target) => {
+                    Member::Alias(normal("", &String::from_utf8_lossy(&target)))
+                }
+                TarKind::Symlink(target) => {
+                    let directory = name.rsplit_once('/').map_or("", |(directory, _)| directory);
+                    let directory = if target.starts_with(b"/") { "" } else { directory };
+                    Member::Alias(normal(directory, &String::from_utf8_lossy(&target)))
+                }
+                TarKind::Directory
+                | TarKind::Character { .. }
+                | TarKind::Block { .. }
+                | TarKind::Fifo => continue,
+            };
+            members.insert(name, member);
+        }
+        Ok(Archive { members, layers, read: Cell::new(0) })
+    }
+
+    /// A layer of a candidate. Each can fail once: with it fails the image, and the load.
+    pub fn layer(
+        &mut self,
+        name: &str,
+        limit: u64,
+        disk: &Disk,
+        watcher: &Watcher,
+    ) -> Result<Arc<ReadLayer>, LoadError> {
+        let missing = || LoadError::Missing(name.to_owned());
+        let number = match self.member(name)? {
+            Member::Layer(number) => *number,
+            // It looked like a document.
+            Member::Document(section) => {
+                let label = Label { name: name.to_owned(), short: name.chars().take(12).collect() };
+                let taken = layers::take(section.clone(), None, label, limit, disk, watcher);
+                return taken.map(Arc::new);
+            }
+            Member::Alias(_) => return Err(missing()),
+        };
+        match &mut self.layers[number] {
+            Ok(layer) => Ok(layer.clone()),
+            failed @ Err(_) => std::mem::replace(failed, Err(missing())),
+        }
+    }
+
+    /// As if a member were not there.
+    #[cfg(test)]
+    pub fn without(mut self, name: &str) -> Archive {
+        self.members.remove(name);
+        self
+    }
+
+    /// All of a member that is no layer.
+    pub(super) fn document(&self, name: &str) -> Result<Vec<u8>, LoadError> {
+        let refuse = |reason| LoadError::Document { what: name.to_owned(), reason };
+        let Member::Document(section) = self.member(name)? else {
+            return Err(refuse("cannot be understood: it is no JSON".to_owned()));
+        };
+        if section.len() > DOCUMENT_MAX {
+            return Err(refuse(format!("is larger than {} MiB", DOCUMENT_MAX >> 20)));
+        }
+        // One that is empty takes its time too.
+        self.read.set(self.read.get() + section.len().max(BLOCK));
+        if self.read.get() > DOCUMENTS_MAX {
+            return Err(refuse("is named too often".to_owned()));
+        }
+        let mut document = Vec::new();
+        section.clone().read_to_end(&mut document).map_err(|source| LoadError::Io {
+            what: format!("read `{name}` of the archive"),
+            source,
+        })?;
+        Ok(document)
+    }
+
+    /// What a name leads to, which is no alias.
+    pub(super) fn member(&self, name: &str) -> Result<&Member, LoadError> {
+        let mut found = normal("", name);
+        for _ in 0..DEPTH_MAX {
+            match self.members.get(&found) {
+                Some(Member::Alias(target)) => found = target.clone(),
+                Some(member) => return Ok(member),
+                None => break,
+            }
+        }
+        Err(LoadError::Missing(name.to_owned()))
+    }
+}
+
+/// By the first bytes of a member and its size: documents are JSON, and some are words. What is taken for
+/// a document can still be read as a layer, but not the other way round.
+fn may_be_layer(start: &[u8], size: u64) -> bool {
+    let packed = Packing::of(start) != Packing::Plain;
+    let json = start.trim_ascii_start().first().is_none_or(|first| b"{[".contains(first));
+    packed || (size >= BLOCK && !json)
+}
+
+/// Remembers what stopped it.
+struct Bounded<R> {
+    source: R,
+    left: u64,
+    over: bool,
+    damage: Option<io::Error>,
+}
+
+impl<R: Read> Read for Bounded<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        if self.over || self.damage.is_some() {
+            return Err(io::Error::other("the archive cannot be read on"));
+        }
+        match self.source.read(buffer) {
+            Ok(count) if count as u64 > self.left => {
+                self.over = true;
+                Err(io::ErrorKind::FileTooLarge.into())
+            }
+            Ok(count) => {
+                self.left -= count as u64;
+                Ok(count)
+            }
+            Err(error) => {
+                let kind = error.kind();
+                self.damage = Some(error);
+                Err(kind.into())
+            }
+        }
+    }
+}
+
+/// A member's name with `.`, `..` and double slashes taken out; members never leave the archive.
+fn normal(directory: &str, name: &str) -> String {
+    let mut parts: Vec<&str> = Vec::new();
+    for part in directory.split('/').chain(name.split('/')) {
+        match part {
+            "" | "." => {}
+            ".." => {
+                parts.pop();
+            }
+            part => parts.push(part),
+        }
+    }
+    parts.join("/")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn members_are_found_under_every_spelling_of_their_name() {
+        assert_eq!(normal("", "./a//b"), "a/b");
+        assert_eq!(normal("x", "../y/layer.tar"), "y/layer.tar");
+        assert_eq!(normal("", "../../etc/passwd"), "etc/passwd");
+    }
+}

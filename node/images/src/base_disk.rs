@@ -1,0 +1,126 @@
+//! An image's base disk: one squashfs beside the config, there whole or not.
+//!
+//! ```text
+//!  layers ─► store: data of their files, as they come ─► finish: names, once all are there ─► publish
+//! ```
+//! Promises: what stands under an image's id is complete and on the disk; whoever else makes the
+//! same image at the same time, on this host or another, one of them wins and both see a whole one;
+//! a failure leaves nothing behind.
+
+use crate::LoadError;
+use crate::config::Described;
+use crate::draft::{Draft, settle};
+use crate::flatten::Flattened;
+use crate::spool::trouble;
+use berth_model::{HostId, ImageId};
+use berth_node_base::files::{read_bounded, write_durably};
+use berth_node_datastore::Datastore;
+use berth_node_squashfs::tree::{BYTES_MAX, NAMES_MAX, TreeError};
+use berth_node_squashfs::{self as squashfs, Catalog, DataArea, Extent, StoreError};
+use berth_tar::TarEntry;
+use serde::{Deserialize, Serialize};
+use std::fs::File;
+use std::io::{self, Read};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+const RECORD: &str = "image.json";
+const CONFIG: &str = "config.json";
+const BASE: &str = "base.squashfs";
+/// Version of [`Record`].
+const FORMAT: u16 = 1;
+
+/// Kept beside the base disk.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Record {
+    format: u16,
+    pub id: ImageId,
+    /// Uncompressed bytes of all layers.
+    pub size: u64,
+}
+
+/// What is known of an image whose base disk is on the datastore already. One that is found is needed
+/// again, whatever was thought of it.
+pub fn find(datastore: &Datastore, image: ImageId) -> Option<Record> {
+    let directory = datastore.image(image);
+    super::collect::keep(&directory);
+    let record: Record =
+        serde_json::from_slice(&read_bounded(&directory.join(RECORD)).ok()?).ok()?;
+    let whole = record.format == FORMAT && record.id == image && directory.join(BASE).is_file();
+    whole.then_some(record)
+}
+
+/// The config document of an image that is on the datastore.
+pub fn document(datastore: &Datastore, image: ImageId) -> io::Result<Vec<u8>> {
+    read_bounded(&datastore.image(image).join(CONFIG))
+}
+
+/// One that is being made. It is nobody's until its layers are known.
+pub struct Disk {
+    pub datastore: Arc<Datastore>,
+    pub host: HostId,
+    draft: Draft,
+    area: DataArea,
+    /// Entries of all its layers, and bytes of their words.
+    entries: AtomicUsize,
+    words: AtomicUsize,
+}
+
+impl Disk {
+    pub fn create(datastore: Arc<Datastore>, host: HostId) -> Result<Disk, LoadError> {
+        let create = || {
+            let draft = Draft::create(&datastore, host)?;
+            let area = DataArea::new(File::create_new(draft.path.join(BASE))?);
+            Ok((draft, area))
+        };
+        let (draft, area) = create().map_err(|error| trouble(&datastore, error))?;
+        let (entries, words) = (AtomicUsize::new(0), AtomicUsize::new(0));
+        Ok(Disk { datastore, host, draft, area, entries, words })
+    }
+
+    /// One whose data goes elsewhere.
+    #[cfg(test)]
+    pub fn on(
+        datastore: Arc<Datastore>,
+        host: HostId,
+        file: &std::path::Path,
+    ) -> Result<Disk, LoadError> {
+        let area = DataArea::new(File::options().write(true).open(file).unwrap());
+        Ok(Disk { area, ..Disk::create(datastore, host)? })
+    }
+
+    /// Counts an entry of a layer: all of them are held in memory until the disk is made.
+    pub fn hold(&self, entry: &TarEntry) -> Result<(), TreeError> {
+        let words = entry.words();
+        let entries = self.entries.fetch_add(1, Ordering::Relaxed);
+        let before = self.words.fetch_add(words, Ordering::Relaxed);
+        let fits = entries < NAMES_MAX && before + words <= BYTES_MAX;
+        if fits { Ok(()) } else { Err(TreeError::TooMany) }
+    }
+
+    /// Takes the data of one file. Many may do so at once.
+    pub fn store(&self, data: &mut impl Read, size: u64) -> Result<Extent, StoreError> {
+        if size == 0 { Ok(Extent::default()) } else { self.area.store(data, size) }
+    }
+
+    /// Makes it the disk of this image. Only for layers whose data it has, all of them.
+    pub fn finish(&self, described: &Described, flattened: &Flattened) -> Result<(), LoadError> {
+        let catalog = Catalog::new(&flattened.tree, |source| flattened.extent(source))?;
+        let record = Record { format: FORMAT, id: described.id, size: flattened.size };
+        let record = serde_json::to_vec_pretty(&record).unwrap_or_default();
+        squashfs::finish(&self.area, catalog)
+            .and_then(|()| {
+                write_durably(&self.draft.path.join(CONFIG), described.document.as_bytes())
+            })
+            .and_then(|()| write_durably(&self.draft.path.join(RECORD), &record))
+            .map_err(|error| trouble(&self.datastore, error))
+    }
+
+    /// Puts it in place. Its layers must be there before.
+    pub fn publish(&self, image: ImageId) -> io::Result<()> {
+        let place = self.datastore.image(image);
+        let is_whole = || find(&self.datastore, image).is_some();
+        self.draft.publish(&self.datastore, &place, is_whole)?;
+        settle(&self.datastore, &place)
+    }
+}

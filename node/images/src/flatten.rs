@@ -1,0 +1,37 @@
+//! Layers into one tree: what is left of them once each hides what it hides of those below.
+
+use crate::layers::ReadLayer;
+use crate::{LoadError, Watcher};
+use berth_node_squashfs::Extent;
+use berth_node_squashfs::tree::{Source, Tree};
+use std::sync::Arc;
+
+/// An image that can be written to a disk which has the data of its layers.
+#[derive(Default)]
+pub struct Flattened {
+    pub tree: Tree,
+    layers: Vec<Arc<ReadLayer>>,
+    /// Uncompressed bytes of all layers.
+    pub size: u64,
+}
+
+impl Flattened {
+    /// Lays one more layer over those before. An image may be made so that this takes long.
+    pub fn lay(&mut self, layer: Arc<ReadLayer>, watcher: &Watcher) -> Result<(), LoadError> {
+        let number = self.layers.len();
+        for (ordinal, entry) in layer.entries.iter().enumerate() {
+            watcher.go_on()?;
+            let source = Source { layer: number, ordinal: ordinal as u64 };
+            let refused = |source| LoadError::Tree { layer: layer.label.name.clone(), source };
+            self.tree.lay(entry.clone(), source).map_err(refused)?;
+        }
+        self.size += layer.layer.record.size.0;
+        self.layers.push(layer);
+        Ok(())
+    }
+
+    /// Where the data of a file lies.
+    pub fn extent(&self, source: Source) -> Option<&Extent> {
+        self.layers.get(source.layer)?.extents.get(usize::try_from(source.ordinal).ok()?)
+    }
+}

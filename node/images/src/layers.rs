@@ -1,0 +1,398 @@
+//! Layers on a datastore: each once, as it came, under the digest of what it unpacks to.
+//!
+//! ```text
+//!  archive or registry ─► take: kept, unpacked, digested, files to the disk ─► ReadLayer
+//!                               (draft)                                          │ publish
+//!                                 <datastore>/layers/<diff id>/{blob, layer.json} ◄┘
+//! ```
+//! Promises: a layer that stands there is whole and what its name says, so that an image can be saved
+//! and pushed again to the bit. Does not: say who needs it; the configs of images on the datastore do.
+
+use super::base_disk::Disk;
+use super::draft::{Draft, settle};
+use super::packing::Packing;
+use super::spool::{Section, nameless, trouble};
+use super::{LoadError, Watcher, gzip};
+use berth_model::{BlobDigest, Bytes, LayerId};
+use berth_node_base::files::{read_bounded, write_durably};
+use berth_node_datastore::Datastore;
+use berth_node_squashfs::{Extent, StoreError, start_writing};
+use berth_tar::{TarEntry, TarError, TarStream};
+use serde::{Deserialize, Serialize};
+use sha2::{Digest as _, Sha256};
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::{self, BufReader, Read, Write as _};
+use std::num::NonZeroUsize;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+const BLOB: &str = "blob";
+const RECORD: &str = "layer.json";
+/// Digest and size of a plain layer once it is packed.
+const PACKED: &str = "packed.json";
+/// Version of [`Record`].
+const FORMAT: u16 = 1;
+const BUFFER: usize = 256 << 10;
+/// Bytes after which the disk is told to begin.
+const PIECE: u64 = 4 << 20;
+
+/// Kept beside the blob.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Record {
+    format: u16,
+    pub id: LayerId,
+    /// Uncompressed bytes.
+    pub size: Bytes,
+    /// Of the blob as it lies there.
+    pub digest: BlobDigest,
+    pub blob_size: u64,
+    pub packing: Packing,
+}
+
+/// One that is on the datastore, or is about to be.
+#[derive(Clone, Debug)]
+pub struct StoredLayer {
+    pub record: Record,
+    path: PathBuf,
+}
+
+impl StoredLayer {
+    /// One that is found is needed again, whatever was thought of it.
+    pub fn find(datastore: &Datastore, id: LayerId) -> Option<StoredLayer> {
+        let directory = datastore.layer(id);
+        super::collect::keep(&directory);
+        let record = read_bounded(&directory.join(RECORD)).ok()?;
+        let record: Record = serde_json::from_slice(&record).ok()?;
+        let path = directory.join(BLOB);
+        let whole = record.format == FORMAT && record.id == id && path.is_file();
+        whole.then_some(StoredLayer { record, path })
+    }
+
+    /// It is needed, whatever was thought of it.
+    pub fn keep(&self) {
+        self.path.parent().into_iter().for_each(super::collect::keep);
+    }
+
+    /// The tar, unpacked.
+    pub fn open(&self) -> io::Result<Box<dyn Read + Send>> {
+        Ok(self.record.packing.unpack(File::open(&self.path)?))
+    }
+
+    /// The layer as it came.
+    pub fn open_blob(&self) -> io::Result<File> {
+        File::open(&self.path)
+    }
+
+    /// Whether its bytes are others than those that came.
+    fn is_damaged(&self) -> bool {
+        let mut digesting = Digesting { sink: io::sink(), hash: Sha256::new(), count: 0 };
+        let read = self.open_blob().and_then(|mut blob| io::copy(&mut blob, &mut digesting));
+        let digest = BlobDigest::from_bytes(digesting.hash.finalize().into());
+        read.is_ok() && digest != self.record.digest
+    }
+
+    /// Digest and size of what [`Self::packed`] gives, if that is known without the work.
+    pub fn known_packed(&self) -> Option<(BlobDigest, u64)> {
+        if self.record.packing == Packing::Gzip {
+            return Some((self.record.digest, self.record.blob_size));
+        }
+        serde_json::from_slice(&read_bounded(&self.path.with_file_name(PACKED)).ok()?).ok()
+    }
+
+    /// The layer as registries have it, with gzip: the blob as it came, or else packed now, the same way each
+    /// time.
+    pub fn packed(&self, datastore: &Datastore) -> Result<(Section, BlobDigest), LoadError> {
+        let trouble = |error| trouble(datastore, error);
+        if self.record.packing == Packing::Gzip {
+            let file = File::open(&self.path).map_err(trouble)?;
+            let section = Section::of(Arc::new(file), self.record.blob_size);
+            return Ok((section, self.record.digest));
+        }
+        let pack = || {
+            let packed = nameless(&datastore.spool())?;
+            let mut sink = Digesting { sink: packed, hash: Sha256::new(), count: 0 };
+            let threads = std::thread::available_parallelism().map_or(1, NonZeroUsize::get);
+            gzip::pack(self.open()?, &mut sink, threads)?;
+            Ok(sink)
+        };
+        let Digesting { sink, hash, count } = pack().map_err(trouble)?;
+        let digest = BlobDigest::from_bytes(hash.finalize().into());
+        let known = serde_json::to_vec(&(digest, count)).unwrap_or_default();
+        // Only saves work the next time.
+        if let Err(error) = fs::write(self.path.with_file_name(PACKED), known) {
+            tracing::debug!(%error, "what a layer packs to is not kept");
+        }
+        Ok((Section::of(Arc::new(sink), count), digest))
+    }
+}
+
+/// Digests and counts what goes through it.
+struct Digesting<W> {
+    sink: W,
+    hash: Sha256,
+    count: u64,
+}
+
+impl<W: io::Write> io::Write for Digesting<W> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let count = self.sink.write(bytes)?;
+        self.hash.update(&bytes[..count]);
+        self.count += count as u64;
+        Ok(count)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.sink.flush()
+    }
+}
+
+/// How a layer is called while it is read: in errors, and in progress.
+#[derive(Clone, Debug)]
+pub struct Label {
+    pub name: String,
+    pub short: String,
+}
+
+/// A layer that was read to its end, and the data of its files laid into a disk.
+pub struct ReadLayer {
+    pub label: Label,
+    pub layer: StoredLayer,
+    pub entries: Vec<TarEntry>,
+    /// Of each entry; empty for what is no file.
+    pub extents: Vec<Extent>,
+    /// Of one that is not in place yet.
+    draft: Option<Arc<Draft>>,
+}
+
+/// Keeps a layer while it comes and reads all of it. `limit` bounds what it unpacks to, in bytes;
+/// `expected` is what its bytes must have as their digest.
+pub fn take(
+    mut from: impl Read + Send,
+    expected: Option<BlobDigest>,
+    label: Label,
+    limit: u64,
+    disk: &Disk,
+    watcher: &Watcher,
+) -> Result<ReadLayer, LoadError> {
+    let trouble = |error| trouble(&disk.datastore, error);
+    let draft = Draft::create(&disk.datastore, disk.host).map_err(trouble)?;
+    let path = draft.path.join(BLOB);
+    let file = File::create_new(&path).map_err(trouble)?;
+    let mut start = Vec::new();
+    let begun = from.by_ref().take(4).read_to_end(&mut start);
+    begun.map_err(|source| reading(&label, source))?;
+    let packing = Packing::of(&start);
+    let source = io::Cursor::new(start).chain(from);
+    // What a plain layer unpacks to is itself, and has its digest already.
+    let hash = (packing != Packing::Plain || expected.is_some()).then(Sha256::new);
+    let mut keeping = Keeping { source, file, hash, written: 0, told: 0, failure: None };
+    let read = Content::read(packing.unpack(&mut keeping), &label, limit, disk, watcher);
+    // What is wrong with a layer matters less than that it is another one.
+    let rest = io::copy(&mut keeping, &mut io::sink());
+    if let Some(failure) = keeping.failure {
+        return Err(trouble(failure));
+    }
+    let digest = keeping.hash.map(|hash| BlobDigest::from_bytes(hash.finalize().into()));
+    if let (Ok(_), Some(expected)) = (&rest, expected.filter(|expected| digest != Some(*expected)))
+    {
+        return Err(LoadError::Digest { what: label.name, expected: expected.to_string() });
+    }
+    let Content { id, size, entries, extents } = read?;
+    rest.map_err(|source| reading(&label, source))?;
+    let digest = digest.unwrap_or_else(|| BlobDigest::from_bytes(*id.as_bytes()));
+    let record = Record { format: FORMAT, id, size, digest, blob_size: keeping.written, packing };
+    let layer = StoredLayer { record, path };
+    Ok(ReadLayer { label, layer, entries, extents, draft: Some(Arc::new(draft)) })
+}
+
+/// Reads a layer that is on the datastore. One that is damaged counts as missing from then on, so that it can
+/// come again.
+pub fn reread(
+    layer: StoredLayer,
+    label: Label,
+    limit: u64,
+    disk: &Disk,
+    watcher: &Watcher,
+) -> Result<ReadLayer, LoadError> {
+    let source = layer.open().map_err(|source| reading(&label, source))?;
+    let read = Content::read(source, &label, limit, disk, watcher);
+    let damaged = match &read {
+        Ok(content) => content.id != layer.record.id,
+        Err(LoadError::Layer { .. } | LoadError::Tree { .. }) => layer.is_damaged(),
+        Err(_) => false,
+    };
+    if damaged {
+        // What comes takes the place of one without its record.
+        if let Err(error) = fs::remove_file(layer.path.with_file_name(RECORD)) {
+            tracing::warn!(layer = label.name, %error, "a damaged layer stays as it is");
+        }
+        return Err(LoadError::LayerDamaged(layer.record.id.short()));
+    }
+    let Content { entries, extents, .. } = read?;
+    Ok(ReadLayer { label, layer, entries, extents, draft: None })
+}
+
+fn reading(label: &Label, source: io::Error) -> LoadError {
+    LoadError::Io { what: format!("read layer `{}`", label.name), source }
+}
+
+impl ReadLayer {
+    /// The same for another disk.
+    pub fn reread(
+        &self,
+        limit: u64,
+        disk: &Disk,
+        watcher: &Watcher,
+    ) -> Result<ReadLayer, LoadError> {
+        // It may have been put in place since it was read.
+        let found = StoredLayer::find(&disk.datastore, self.layer.record.id);
+        let in_place = found.is_some();
+        let layer = found.unwrap_or_else(|| self.layer.clone());
+        let again = reread(layer, self.label.clone(), limit, disk, watcher)?;
+        let draft = if in_place { None } else { self.draft.clone() };
+        Ok(ReadLayer { draft, ..again })
+    }
+
+    fn publish(&self, datastore: &Datastore) -> io::Result<()> {
+        let Some(draft) = &self.draft else {
+            return Ok(());
+        };
+        let record = serde_json::to_vec_pretty(&self.layer.record).unwrap_or_default();
+        write_durably(&draft.path.join(RECORD), &record)?;
+        File::open(draft.path.join(BLOB))?.sync_all()?;
+        let id = self.layer.record.id;
+        let is_whole = || StoredLayer::find(datastore, id).is_some();
+        draft.publish(datastore, &datastore.layer(id), is_whole)
+    }
+}
+
+/// Has each layer read once, however often an image has it.
+pub fn each_once<K: Ord>(
+    names: &[K],
+    mut read: impl FnMut(&K) -> Result<Arc<ReadLayer>, LoadError>,
+) -> Result<Vec<Arc<ReadLayer>>, LoadError> {
+    let mut known: BTreeMap<&K, Arc<ReadLayer>> = BTreeMap::new();
+    let mut layers = Vec::new();
+    for name in names {
+        let layer = match known.get(name) {
+            Some(layer) => layer.clone(),
+            None => read(name)?,
+        };
+        known.insert(name, layer.clone());
+        layers.push(layer);
+    }
+    Ok(layers)
+}
+
+/// Puts layers in place.
+pub fn publish(datastore: &Datastore, layers: &[Arc<ReadLayer>]) -> io::Result<()> {
+    // An image may have one of them many times.
+    let fresh: BTreeMap<LayerId, &ReadLayer> = layers
+        .iter()
+        .filter(|layer| layer.draft.is_some())
+        .map(|layer| (layer.layer.record.id, &**layer))
+        .collect();
+    fresh.values().try_for_each(|layer| layer.publish(datastore))?;
+    fresh.last_key_value().map_or(Ok(()), |(id, _)| settle(datastore, &datastore.layer(*id)))
+}
+
+/// What is in a layer.
+struct Content {
+    id: LayerId,
+    size: Bytes,
+    entries: Vec<TarEntry>,
+    extents: Vec<Extent>,
+}
+
+impl Content {
+    /// From the unpacked tar.
+    fn read(
+        source: impl Read,
+        label: &Label,
+        limit: u64,
+        disk: &Disk,
+        watcher: &Watcher,
+    ) -> Result<Content, LoadError> {
+        let broken = |source| LoadError::Layer { layer: label.name.clone(), source };
+        let hashing = Hashing { source, hash: Sha256::new(), count: 0, limit };
+        let mut stream = TarStream::new(BufReader::with_capacity(BUFFER, hashing));
+        let (mut entries, mut extents) = (Vec::new(), Vec::new());
+        let mut unpacked_files = 0_u64;
+        while let Some(mut entry) = stream.next_entry().map_err(broken)? {
+            watcher.go_on()?;
+            watcher.progress(&label.short, entry.offset, entry.offset + entry.size);
+            // Holes are in no archive, but they are in the file.
+            unpacked_files = unpacked_files.saturating_add(entry.size);
+            if unpacked_files > limit {
+                return Err(LoadError::TooLarge { limit });
+            }
+            let refused = |source| LoadError::Tree { layer: label.name.clone(), source };
+            disk.hold(&entry).map_err(refused)?;
+            let stored = disk.store(&mut stream, entry.size);
+            extents.push(stored.map_err(|error| match error {
+                StoreError::Read(source) => broken(TarError::Io(source)),
+                StoreError::Write(source) => trouble(&disk.datastore, source),
+            })?);
+            // The kernel's own marks of an overlay must not come from an image.
+            entry.xattrs.retain(|(name, _)| {
+                !name.starts_with(b"trusted.overlay.") && !name.starts_with(b"user.overlay.")
+            });
+            entries.push(entry);
+        }
+        // The digest is over the whole file, the end marks and what follows them included.
+        let hashing = stream.drain().map_err(broken)?.into_inner();
+        let id = LayerId::from_bytes(hashing.hash.finalize().into());
+        Ok(Content { id, size: Bytes(hashing.count), entries, extents })
+    }
+}
+
+/// Writes what is read through it to the layer's blob.
+struct Keeping<R> {
+    source: R,
+    file: File,
+    hash: Option<Sha256>,
+    written: u64,
+    /// So much the disk was told to write.
+    told: u64,
+    failure: Option<io::Error>,
+}
+
+impl<R: Read> Read for Keeping<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let count = self.source.read(buffer)?;
+        if let Err(error) = self.file.write_all(&buffer[..count]) {
+            self.failure = Some(error);
+            return Err(io::Error::other("what was read cannot be kept"));
+        }
+        self.hash.iter_mut().for_each(|hash| hash.update(&buffer[..count]));
+        self.written += count as u64;
+        if self.written - self.told >= PIECE {
+            start_writing(&self.file, self.told, self.written - self.told);
+            self.told = self.written;
+        }
+        Ok(count)
+    }
+}
+
+/// Counts and digests what is read through it.
+struct Hashing<R> {
+    source: R,
+    hash: Sha256,
+    count: u64,
+    limit: u64,
+}
+
+impl<R: Read> Read for Hashing<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let count = self.source.read(buffer)?;
+        self.hash.update(&buffer[..count]);
+        self.count += count as u64;
+        if self.count > self.limit {
+            return Err(io::Error::other(
+                "it unpacks to more than the node's limit (`limits.archive_mib`)",
+            ));
+        }
+        Ok(count)
+    }
+}

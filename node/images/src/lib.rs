@@ -1,0 +1,394 @@
+//! Archives in, base disks out.
+//!
+//! ```text
+//!  archive ─► archive: members ───┐                              ┌─► layers/<digest>/ ─► save, push
+//!  registry ─► pull: blobs ───────┼─► layers: kept, checked, ────┤
+//!  container, tar ─► recipe ──────┘   their files to the disk    └─► squashfs: data
+//!            config (id), all layers ─► flatten: tree ─► squashfs: names ─► images/<id>/<format>/
+//! ```
+//!
+//! Promises: an image is on a datastore whole and checked, or not at all; its disk grows while its layers
+//! come, and lacks only their names once the last is there; an image that is there already is not made
+//! again, and nobody waits for another's download; a client that leaves stops the work. Everything that
+//! blocks runs off the actors' threads. Does not: record images in the fleet; whoever asked for the load
+//! does. `collect` deletes what the fleet does not need any more.
+
+mod archive;
+mod base_disk;
+mod collect;
+mod config;
+mod draft;
+mod flatten;
+mod gzip;
+mod in_work;
+mod intake;
+mod layers;
+mod manifests;
+mod packing;
+mod pull;
+mod pulled;
+mod push;
+mod recipe;
+pub mod registry;
+mod save;
+mod shelf;
+mod spool;
+#[cfg(any(test, feature = "testing"))]
+pub mod testing;
+mod watcher;
+
+pub use collect::{Collected, collect};
+pub use draft::sweep;
+pub use pull::{Told, TransferError};
+pub use recipe::Recipe;
+pub use save::{Form, Saving, Source as SavedFrom};
+pub use shelf::Shelf;
+
+use crate::registry::Registries;
+use archive::Archive;
+use base_disk::Disk;
+use berth_metrics::IntGauge;
+use berth_metrics::node::NodeMetrics;
+use berth_model::image::ImageLayer;
+use berth_model::stream::LoadedImage;
+use berth_model::{Bytes, DatastoreId, HostId, ImageId};
+use config::Described;
+use flatten::Flattened;
+use in_work::{InWork, Turn};
+use intake::Intake;
+use layers::ReadLayer;
+use manifests::Candidate;
+use pulled::RecentPulls;
+use std::io;
+use std::sync::Arc;
+use tokio::sync::{Semaphore, mpsc};
+use watcher::{CancelOnDrop, Watcher};
+
+/// Why an archive, or an image in it, was refused. The text goes to the client, causes included.
+#[derive(Debug, thiserror::Error)]
+pub enum LoadError {
+    #[error("the archive is no image archive")]
+    Archive(#[source] berth_tar::TarError),
+    #[error("the archive holds neither manifest.json nor index.json; make it with `docker save`")]
+    NoManifest,
+    #[error("the archive holds no image for linux/amd64")]
+    NoImage,
+    #[error("the archive is broken: `{0}` is named in it but missing")]
+    Missing(String),
+    #[error("the archive is broken: `{what}` {reason}")]
+    Document { what: String, reason: String },
+    #[error("`{what}` is broken: it does not have the digest {expected}")]
+    Digest { what: String, expected: String },
+    #[error("the archive is broken: image {image} has {described} layers, but {found} are there")]
+    LayerCount { image: String, described: usize, found: usize },
+    #[error("layer `{layer}` is broken")]
+    Layer { layer: String, source: berth_tar::TarError },
+    #[error("layer `{layer}` is refused")]
+    Tree { layer: String, source: berth_node_squashfs::tree::TreeError },
+    #[error("`{0}` is no valid image reference")]
+    Reference(String),
+    #[error("image {image} is for {platform}, but container VMs run linux/amd64")]
+    Platform { image: String, platform: String },
+    #[error("{what} is damaged: it ends early or its {packing} data is wrong")]
+    Packed {
+        what: String,
+        packing: &'static str,
+        #[source]
+        source: io::Error,
+    },
+    #[error(
+        "the archive is larger than the node's limit of {} (`limits.archive_mib`)",
+        Bytes(*limit)
+    )]
+    TooLarge { limit: u64 },
+    #[error("no space left on datastore `{datastore}`; free some, or load to another")]
+    DatastoreFull { datastore: String },
+    #[error("the image cannot be made a disk")]
+    Catalog(#[from] berth_node_squashfs::CatalogError),
+    #[error("layer {0} on the datastore is damaged; load or pull the image again")]
+    LayerDamaged(String),
+    #[error("layer {0} of the image is not on the datastore; load or pull the image again")]
+    LayerGone(String),
+    #[error("the load was cancelled")]
+    Cancelled,
+    #[error("cannot {what}")]
+    Io { what: String, source: io::Error },
+}
+
+/// How a load goes on: `layer` is the short digest of a layer.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Progress {
+    pub layer: String,
+    pub current: Bytes,
+    pub total: Bytes,
+}
+
+/// What became of an archive: the images before a failure stand.
+#[derive(Debug)]
+pub struct Outcome {
+    pub loaded: Vec<LoadedImage>,
+    pub failure: Option<LoadError>,
+}
+
+/// Turns archives into base disks. Clones share their bounds.
+#[derive(Clone)]
+pub struct Loader {
+    inner: Arc<Inner>,
+}
+
+struct Inner {
+    host: HostId,
+    /// Bytes of one archive.
+    limit: u64,
+    slots: Arc<Semaphore>,
+    /// Pulls have slots of their own: archives of one tenant do not keep them waiting.
+    pull_slots: Semaphore,
+    in_work: Arc<InWork>,
+    /// Images that come from other datastores.
+    in_copy: Arc<InWork>,
+    registries: Registries,
+    recent: RecentPulls,
+    metrics: NodeMetrics,
+}
+
+impl Loader {
+    pub fn new(
+        host: HostId,
+        limits: &berth_node_base::limits::Limits,
+        registries: Registries,
+        metrics: NodeMetrics,
+    ) -> Loader {
+        let slots = Arc::new(Semaphore::new(limits.image_loads));
+        let pull_slots = Semaphore::new(limits.image_loads);
+        let limit = limits.archive_mib << 20;
+        let (in_work, in_copy, recent) = Default::default();
+        let inner =
+            Inner { host, limit, slots, pull_slots, in_work, in_copy, registries, recent, metrics };
+        Loader { inner: Arc::new(inner) }
+    }
+
+    /// One's own turn to copy this image to this datastore.
+    pub async fn turn_to_bring(&self, datastore: DatastoreId, image: ImageId) -> Turn {
+        self.inner.in_copy.turn_without_a_thread((datastore, image, None)).await
+    }
+
+    pub fn registries(&self) -> &Registries {
+        &self.inner.registries
+    }
+
+    /// An archive that is about to come in.
+    pub async fn begin(&self, shelf: Shelf) -> Result<Incoming, LoadError> {
+        let (on, host, limit) = (shelf.datastore.clone(), self.inner.host, self.inner.limit);
+        let intake = Intake::begin(move |feed, watcher| {
+            let disk = Disk::create(on, host)?;
+            let archive = Archive::read(feed, limit, &disk, watcher)?;
+            Ok((archive, disk))
+        })?;
+        Ok(Incoming { loader: self.clone(), shelf, intake, received: 0 })
+    }
+}
+
+/// An archive that is coming in, and is read meanwhile. Dropped, it is gone.
+pub struct Incoming {
+    loader: Loader,
+    shelf: Shelf,
+    intake: Intake<(Archive, Disk)>,
+    received: u64,
+}
+
+impl Incoming {
+    pub async fn push(mut self, piece: Vec<u8>) -> Result<Incoming, LoadError> {
+        let limit = self.loader.inner.limit;
+        self.received += piece.len() as u64;
+        if self.received > limit {
+            return Err(LoadError::TooLarge { limit });
+        }
+        self.intake = self.intake.push(piece).await?;
+        Ok(self)
+    }
+
+    /// As [`Self::finish_each`], for all of them at once.
+    pub async fn finish(self, progress: mpsc::Sender<Progress>) -> Outcome {
+        let (made, mut images) = mpsc::unbounded_channel();
+        let failure = self.finish_each(progress, made).await.err();
+        let mut loaded = Vec::new();
+        while let Some(image) = images.recv().await {
+            loaded.push(image);
+        }
+        Outcome { loaded, failure }
+    }
+
+    /// All of it came: completes the base disks. Hands on each image as soon as it is whole, since what
+    /// nobody has recorded is collected after a while, and waits for nobody to take it. Progress that nobody
+    /// takes in time is left out. Dropping the future cancels the work.
+    pub async fn finish_each(
+        self,
+        progress: mpsc::Sender<Progress>,
+        made: mpsc::UnboundedSender<LoadedImage>,
+    ) -> Result<(), LoadError> {
+        let Incoming { loader, shelf, intake, .. } = self;
+        let inner = loader.inner;
+        let read = intake.finish().await;
+        let (archive, disk) = read.inspect_err(|_| inner.metrics.image_load_ended(false))?;
+        let slot = inner.slots.clone().acquire_owned().await;
+        let slot = slot.map_err(|_| LoadError::Cancelled)?;
+        let _running = Running::new(&inner.metrics);
+        let timer = inner.metrics.image_load_seconds.start_timer();
+        let cancelled = CancelOnDrop::default();
+        let watcher = Watcher::new(progress, cancelled.flag.clone());
+        let work = inner.clone();
+        let loaded = blocking(move || {
+            // Free with the end of the work, however slowly its client hears of it.
+            let _slot = slot;
+            work.load(&shelf, archive, disk, &watcher, &made)
+        })
+        .await;
+        timer.observe_duration();
+        inner.metrics.image_load_ended(loaded.is_ok());
+        loaded
+    }
+}
+
+/// Counted as long as it is there, however the work ends.
+struct Running(IntGauge);
+
+impl Running {
+    fn new(metrics: &NodeMetrics) -> Running {
+        metrics.image_loads_running.inc();
+        Running(metrics.image_loads_running.clone())
+    }
+}
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        self.0.dec();
+    }
+}
+
+impl Inner {
+    fn load(
+        &self,
+        shelf: &Shelf,
+        mut archive: Archive,
+        disk: Disk,
+        watcher: &Watcher,
+        made: &mpsc::UnboundedSender<LoadedImage>,
+    ) -> Result<(), LoadError> {
+        // It has the data of every layer in the archive, and can become the disk of one image.
+        let mut disk = Some(disk);
+        for candidate in archive.candidates()? {
+            let image = self.make(shelf, candidate, &mut archive, &mut disk, watcher)?;
+            made.send(image).map_err(|_| LoadError::Cancelled)?;
+        }
+        Ok(())
+    }
+
+    fn make(
+        &self,
+        shelf: &Shelf,
+        candidate: Candidate,
+        archive: &mut Archive,
+        disk: &mut Option<Disk>,
+        watcher: &Watcher,
+    ) -> Result<LoadedImage, LoadError> {
+        let described = config::describe(candidate.document)?;
+        let _turn = self.in_work.turn((shelf.datastore.id, described.id, None), watcher)?;
+        let layers = match shelf.image(&described) {
+            Some(layers) => layers,
+            None => {
+                let (limit, names) = (self.limit, &candidate.layers);
+                let fresh = disk.is_none();
+                let disk = match disk.take() {
+                    Some(disk) => disk,
+                    None => Disk::create(shelf.datastore.clone(), self.host)?,
+                };
+                let layer = |name: &String| {
+                    let layer = archive.layer(name, limit, &disk, watcher)?;
+                    if !fresh {
+                        return Ok(layer);
+                    }
+                    // Its data is in the disk of the image before.
+                    layer.reread(limit, &disk, watcher).map(Arc::new)
+                };
+                let layers = layers::each_once(names, layer)?;
+                assemble(shelf, &described, layers, &disk, watcher)?
+            }
+        };
+        Ok(loaded(described, candidate.references, layers))
+    }
+}
+
+/// Puts an image on the datastore that is not there, or not all of it. The data of its layers, lowest
+/// first, is in `disk`.
+fn assemble(
+    shelf: &Shelf,
+    described: &Described,
+    layers: Vec<Arc<ReadLayer>>,
+    disk: &Disk,
+    watcher: &Watcher,
+) -> Result<Vec<ImageLayer>, LoadError> {
+    if layers.len() != described.layers.len() {
+        return Err(LoadError::LayerCount {
+            image: described.id.short(),
+            described: described.layers.len(),
+            found: layers.len(),
+        });
+    }
+    let mut flattened = Flattened::default();
+    for (layer, id) in layers.iter().zip(&described.layers) {
+        let record = &layer.layer.record;
+        if record.id != *id {
+            let (what, expected) = (layer.label.name.clone(), format!("sha256:{id}"));
+            return Err(LoadError::Digest { what, expected });
+        }
+        watcher.go_on()?;
+        watcher.progress(&id.short(), record.size.0, record.size.0);
+        flattened.lay(layer.clone(), watcher)?;
+    }
+    let datastore = &*shelf.datastore;
+    let missing = base_disk::find(datastore, described.id).is_none();
+    if missing {
+        disk.finish(described, &flattened)?;
+    }
+    // The image last: what it names must be there.
+    layers::publish(datastore, &layers)
+        .and_then(|()| if missing { disk.publish(described.id) } else { Ok(()) })
+        .map_err(|error| spool::trouble(datastore, error))?;
+    let sizes = layers.iter().map(|layer| &layer.layer.record);
+    let layers: Vec<_> =
+        sizes.map(|record| ImageLayer { id: record.id, size: record.size }).collect();
+    shelf.admit(&layers)?;
+    Ok(layers)
+}
+
+fn loaded(described: Described, references: Vec<String>, layers: Vec<ImageLayer>) -> LoadedImage {
+    LoadedImage {
+        id: described.id,
+        references,
+        config: described.config,
+        document: described.document,
+        size: Bytes(layers.iter().map(|layer| layer.size.0).sum()),
+        layers,
+    }
+}
+
+async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, LoadError> + Send + 'static,
+) -> Result<T, LoadError> {
+    tokio::task::spawn_blocking(work).await.unwrap_or_else(|panic| {
+        Err(LoadError::Io { what: "finish the load".into(), source: io::Error::other(panic) })
+    })
+}
+
+#[cfg(test)]
+mod layer_tests;
+#[cfg(test)]
+mod parsers;
+#[cfg(test)]
+mod platform_tests;
+#[cfg(test)]
+mod tests;
+#[cfg(test)]
+mod transfer_tests;
+#[cfg(test)]
+mod trouble_tests;

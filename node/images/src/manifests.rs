@@ -1,0 +1,297 @@
+//! The images that the manifests of an archive describe.
+//!
+//! Reads what `docker save` and skopeo write (`manifest.json`) and OCI layouts (`index.json`).
+//!
+//! Promises: an archive without images, with a member missing, or with a member that is not what its digest
+//! says is refused with that member's name; of one image for several platforms the one that fits our guests
+//! best is taken.
+
+use super::archive::{Archive, DEPTH_MAX};
+use super::{LoadError, config};
+use crate::registry::{Fit, PlatformOf};
+use berth_model::image::reference::ImageName;
+use serde::Deserialize;
+use sha2::{Digest as _, Sha256};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// One image as the archive describes it.
+pub struct Candidate {
+    pub references: Vec<String>,
+    /// The config document to the letter.
+    pub document: Vec<u8>,
+    /// Members, lowest first.
+    pub layers: Vec<String>,
+}
+
+impl Candidate {
+    fn is_foreign(&self) -> bool {
+        matches!(config::describe(self.document.clone()), Err(LoadError::Platform { .. }))
+    }
+}
+
+impl Archive {
+    /// Every image of the archive. Those for other platforms come last, so that their refusal does
+    /// not keep the others from being loaded.
+    pub fn candidates(&self) -> Result<Vec<Candidate>, LoadError> {
+        let has_index = self.members.contains_key("index.json");
+        if !self.members.contains_key("manifest.json") {
+            return if has_index { self.oci() } else { Err(LoadError::NoManifest) };
+        }
+        let listed = match self.docker() {
+            Err(LoadError::NoImage) if has_index => return self.oci(),
+            listed => listed?,
+        };
+        let (foreign, mut ours): (Vec<_>, Vec<_>) =
+            listed.into_iter().partition(Candidate::is_foreign);
+        // `manifest.json` has only the platform of the machine that saved the archive.
+        if has_index && !foreign.is_empty() {
+            match self.oci() {
+                Ok(indexed) => {
+                    let indexed = indexed.into_iter().filter(|found| !found.is_foreign());
+                    indexed.for_each(|found| merge(&mut ours, found));
+                }
+                // Ours was not saved. The refusal of the foreign image says that best.
+                Err(LoadError::NoImage | LoadError::Missing(_)) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(with_unserved(ours, foreign))
+    }
+
+    fn docker(&self) -> Result<Vec<Candidate>, LoadError> {
+        #[derive(Deserialize)]
+        struct Image {
+            #[serde(rename = "Config")]
+            config: String,
+            #[serde(rename = "RepoTags")]
+            tags: Option<Vec<String>>,
+            #[serde(rename = "Layers")]
+            layers: Option<Vec<String>>,
+        }
+        let images = self.json::<Option<Vec<Image>>>("manifest.json")?.unwrap_or_default();
+        if images.is_empty() {
+            return Err(LoadError::NoImage);
+        }
+        let candidate = |image: Image| {
+            let document = self.document(&image.config)?;
+            // Writers name the config after its digest, some with `.json` behind.
+            if let Some(digest) = digest_in(&image.config) {
+                check_digest(&image.config, &document, digest)?;
+            }
+            let layers = image.layers.unwrap_or_default();
+            layers.iter().try_for_each(|name| self.member(name).map(drop))?;
+            let tags = image.tags.unwrap_or_default();
+            let references =
+                tags.iter().map(|tag| reference(tag)).collect::<Result<Vec<_>, _>>()?;
+            Ok(Candidate { references, document, layers })
+        };
+        images.into_iter().map(candidate).collect()
+    }
+
+    fn oci(&self) -> Result<Vec<Candidate>, LoadError> {
+        let index: Index = self.json("index.json")?;
+        let (mut ours, mut foreign) = (Vec::new(), Vec::new());
+        let mut named: BTreeSet<String> = BTreeSet::new();
+        for descriptor in best_first(index.manifests) {
+            let name = descriptor.reference();
+            // The same image for another platform, which does not fit better.
+            if name.as_ref().is_some_and(|name| named.contains(name)) {
+                continue;
+            }
+            let Some(mut found) = self.manifest(&descriptor, 0)? else {
+                continue;
+            };
+            found.references.extend(name.clone());
+            if found.is_foreign() {
+                foreign.push(found);
+            } else {
+                named.extend(name);
+                merge(&mut ours, found);
+            }
+        }
+        let candidates = with_unserved(ours, foreign);
+        if candidates.is_empty() {
+            return Err(LoadError::NoImage);
+        }
+        Ok(candidates)
+    }
+
+    /// The image behind a descriptor, nameless; `None` if there is none for our guests.
+    fn manifest(
+        &self,
+        descriptor: &Descriptor,
+        depth: usize,
+    ) -> Result<Option<Candidate>, LoadError> {
+        #[derive(Deserialize)]
+        struct Manifest {
+            config: Option<Descriptor>,
+            layers: Option<Vec<Descriptor>>,
+            manifests: Option<Vec<Descriptor>>,
+        }
+        if depth > DEPTH_MAX {
+            return Ok(None);
+        }
+        let document = self.blob(descriptor)?;
+        let manifest: Manifest = parse(&descriptor.digest, &document)?;
+        for nested in best_first(manifest.manifests.unwrap_or_default()) {
+            // An index lists all platforms, also those that were not saved.
+            if self.member(&blob_name(&nested.digest)?).is_err() {
+                continue;
+            }
+            if let Some(found) = self.manifest(&nested, depth + 1)? {
+                return Ok(Some(found));
+            }
+        }
+        let Some(config) = manifest.config else {
+            return Ok(None);
+        };
+        let document = self.blob(&config)?;
+        let layer = |layer: Descriptor| {
+            let name = blob_name(&layer.digest)?;
+            self.member(&name).map(|_| name)
+        };
+        let layers = manifest.layers.unwrap_or_default();
+        let layers = layers.into_iter().map(layer).collect::<Result<_, _>>()?;
+        Ok(Some(Candidate { references: Vec::new(), document, layers }))
+    }
+
+    fn blob(&self, descriptor: &Descriptor) -> Result<Vec<u8>, LoadError> {
+        let name = blob_name(&descriptor.digest)?;
+        let document = self.document(&name)?;
+        if descriptor.size.is_some_and(|size| size != document.len() as u64) {
+            return Err(LoadError::Digest { what: name, expected: descriptor.digest.clone() });
+        }
+        let digest = descriptor.digest.strip_prefix("sha256:").unwrap_or_default();
+        check_digest(&name, &document, digest)?;
+        Ok(document)
+    }
+
+    fn json<T: for<'de> Deserialize<'de>>(&self, name: &str) -> Result<T, LoadError> {
+        parse(name, &self.document(name)?)
+    }
+}
+
+#[derive(Deserialize)]
+struct Index {
+    manifests: Vec<Descriptor>,
+}
+
+#[derive(Deserialize)]
+struct Descriptor {
+    digest: String,
+    size: Option<u64>,
+    platform: Option<PlatformOf>,
+    annotations: Option<BTreeMap<String, String>>,
+}
+
+impl Descriptor {
+    fn fit(&self) -> Option<Fit> {
+        Fit::of(self.platform.as_ref())
+    }
+
+    /// A name that is only a tag (`latest`) says nothing without its repository.
+    fn reference(&self) -> Option<String> {
+        let annotations = self.annotations.as_ref()?;
+        let full = annotations.get("io.containerd.image.name");
+        let short = annotations.get("org.opencontainers.image.ref.name");
+        let named = full.or_else(|| short.filter(|name| name.contains([':', '/'])))?;
+        reference(named).ok()
+    }
+}
+
+/// An archive lists an image once for each of its names.
+fn merge(candidates: &mut Vec<Candidate>, mut found: Candidate) {
+    match candidates.iter_mut().find(|known| known.document == found.document) {
+        Some(known) => {
+            found.references.retain(|reference| !known.references.contains(reference));
+            known.references.extend(found.references);
+        }
+        None => candidates.push(found),
+    }
+}
+
+/// Appends the foreign images that have a name which none of ours has. One without a name, such as
+/// an attestation, counts only if there is nothing else.
+fn with_unserved(mut ours: Vec<Candidate>, mut foreign: Vec<Candidate>) -> Vec<Candidate> {
+    let served: BTreeSet<&String> = ours.iter().flat_map(|one| &one.references).collect();
+    foreign
+        .retain(|one| ours.is_empty() || one.references.iter().any(|name| !served.contains(name)));
+    ours.append(&mut foreign);
+    ours
+}
+
+/// Those that are or may be for our guests. What fits alike stays in its order.
+fn best_first(mut entries: Vec<Descriptor>) -> Vec<Descriptor> {
+    entries.retain(|entry| entry.fit().is_some());
+    entries.sort_by_key(Descriptor::fit);
+    entries
+}
+
+/// `name:tag` as Docker shows it: the default registry and repository left out.
+fn reference(text: &str) -> Result<String, LoadError> {
+    match berth_model::image::reference::parse(text) {
+        Some(ImageName { name, tag, digest: None }) => {
+            Ok(format!("{name}:{}", tag.as_deref().unwrap_or("latest")))
+        }
+        Some(_) | None => Err(LoadError::Reference(text.chars().take(80).collect())),
+    }
+}
+
+fn parse<T: for<'de> Deserialize<'de>>(what: &str, document: &[u8]) -> Result<T, LoadError> {
+    serde_json::from_slice(document).map_err(|error| LoadError::Document {
+        what: what.to_owned(),
+        reason: format!("cannot be understood: {error}"),
+    })
+}
+
+fn check_digest(what: &str, content: &[u8], expected: &str) -> Result<(), LoadError> {
+    if hex::encode(Sha256::digest(content)) == expected {
+        return Ok(());
+    }
+    Err(LoadError::Digest { what: what.to_owned(), expected: format!("sha256:{expected}") })
+}
+
+/// The digest that a name like `<digest>.json` or `blobs/sha256/<digest>` states.
+fn digest_in(name: &str) -> Option<&str> {
+    let last = name.rsplit('/').next()?;
+    let stem = last.strip_suffix(".json").unwrap_or(last);
+    is_digest(stem).then_some(stem)
+}
+
+fn is_digest(text: &str) -> bool {
+    text.len() == 64 && text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
+}
+
+fn blob_name(digest: &str) -> Result<String, LoadError> {
+    match digest.strip_prefix("sha256:").filter(|hex| is_digest(hex)) {
+        Some(hex) => Ok(format!("blobs/sha256/{hex}")),
+        None => Err(LoadError::Document {
+            what: digest.chars().take(80).collect(),
+            reason: "is no sha256 digest".into(),
+        }),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn references_are_shown_as_docker_shows_them() {
+        let check = |text| reference(text).unwrap();
+        assert_eq!(check("docker.io/library/busybox:1.36"), "busybox:1.36");
+        assert_eq!(check("docker.io/me/app"), "me/app:latest");
+        assert_eq!(check("registry:5000/app"), "registry:5000/app:latest");
+        assert_eq!(check("library/busybox:1"), "busybox:1");
+        for wrong in ["a b", "Foo:1", "a..b:1", "host.example/../x:1"] {
+            assert!(reference(wrong).is_err(), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn a_name_states_a_digest_only_if_it_is_one() {
+        let digest = "a".repeat(64);
+        assert_eq!(digest_in(&format!("{digest}.json")), Some(digest.as_str()));
+        assert_eq!(digest_in("config.json"), None);
+    }
+}

@@ -1,0 +1,80 @@
+//! Made-up bytes against image archives, which come from whoever may load images, and against what lies
+//! beside layers.
+
+use super::archive::Archive;
+use super::base_disk::Disk;
+use super::flatten::Flattened;
+use super::layers::{self, Label, StoredLayer};
+use super::tests::oci;
+use super::{LoadError, Watcher, config};
+use crate::testing::{docker, file, gzip, link, symlink, tar_of};
+use berth_fuzz::Fuzz;
+use berth_model::HostId;
+use berth_node_base::causes::with_causes;
+use berth_node_datastore::{Datastore, DatastoreOptions};
+use std::fs;
+use std::sync::Arc;
+
+/// The most that an archive may unpack to, in bytes.
+const LIMIT: u64 = 1 << 20;
+const HOST: HostId = HostId::from_bytes([1; 16]);
+
+fn datastore(directory: &tempfile::TempDir) -> Arc<Datastore> {
+    let path = directory.path().to_owned();
+    let options = DatastoreOptions { name: "local".into(), path, ..DatastoreOptions::default() };
+    Arc::new(Datastore::register(&options).unwrap())
+}
+
+#[test]
+fn archives() {
+    let directory = tempfile::tempdir().unwrap();
+    let datastore = datastore(&directory);
+    let lower = tar_of(&[file("bin/sh", b"shell"), symlink("sh", "bin/sh"), link("ash", "bin/sh")]);
+    let upper = tar_of(&[file("bin/.wh.sh", b""), file("etc/passwd", b"root:x:0:0")]);
+    let plain = docker(&[lower.clone(), upper.clone()]);
+    // What a gzip unpacks to is buffered on the way to the disk, never held.
+    let fuzz = Fuzz::new([gzip(&plain), plain, oci(&[lower, upper], true)]);
+    let fuzz =
+        fuzz.with_memory(4 << 20, 64).with_words(&["../", "/", "manifest.json", ".wh..wh..opq"]);
+    fuzz.run(|input| read(&datastore, input).map_err(|error| with_causes(&error)));
+}
+
+/// What lies beside the layers of a datastore, where every host that reaches it can write.
+#[test]
+fn records_of_layers() {
+    let directory = tempfile::tempdir().unwrap();
+    let datastore = datastore(&directory);
+    let disk = Disk::create(datastore.clone(), HOST).unwrap();
+    let label = Label { name: "layer".into(), short: "layer".into() };
+    let (tar, watcher) = (tar_of(&[file("bin/sh", b"shell")]), Watcher::unheard(Arc::default()));
+    let layer = layers::take(&tar[..], None, label, LIMIT, &disk, &watcher).unwrap();
+    let id = layer.layer.record.id;
+    layers::publish(&datastore, &[Arc::new(layer)]).unwrap();
+    StoredLayer::find(&datastore, id).unwrap().packed(&datastore).unwrap();
+    let files = ["layer.json", "packed.json"].map(|name| datastore.layer(id).join(name));
+    let seed = files.each_ref().map(|path| fs::read(path).unwrap()).join(&0);
+    let words = ["null", "-1", "65537", "\"gzip\"", "sha256:", "[[[[", "{\"\":", "\0"];
+    Fuzz::new([seed]).with_words(&words).run(|input| {
+        for (path, content) in files.iter().zip(input.splitn(2, |byte| *byte == 0)) {
+            fs::write(path, content).unwrap();
+        }
+        let found = StoredLayer::find(&datastore, id).ok_or("no layer")?;
+        found.known_packed().ok_or("it may pack to anything")
+    });
+}
+
+/// All of a load but putting things in place.
+fn read(datastore: &Arc<Datastore>, input: &[u8]) -> Result<(), LoadError> {
+    let watcher = Watcher::unheard(Arc::default());
+    let disk = Disk::create(datastore.clone(), HOST)?;
+    let mut archive = Archive::read(input, LIMIT, &disk, &watcher)?;
+    for candidate in archive.candidates()? {
+        let described = config::describe(candidate.document)?;
+        let mut flattened = Flattened::default();
+        for name in &candidate.layers {
+            flattened.lay(archive.layer(name, LIMIT, &disk, &watcher)?, &watcher)?;
+        }
+        disk.finish(&described, &flattened)?;
+    }
+    Ok(())
+}

@@ -1,0 +1,381 @@
+//! Images from a registry: manifest, config, the layers that are missing, a base disk.
+//!
+//! Promises: nothing is believed that does not have its digest; layers come three at a time, and one
+//! whose connection breaks goes on where it stood; what has come of a layer is in the base disk already,
+//! and layers that were on the datastore are put there meanwhile; pulls of one image by one endpoint at
+//! once do the work once; a registry that is slow holds up nobody but the endpoint that named it; an
+//! image that is up to date costs one HEAD request.
+
+use super::base_disk::{self, Disk};
+use super::intake::{Intake, Work};
+use super::layers::{self, Label, ReadLayer, StoredLayer};
+use super::pulled::Pulled;
+use super::{
+    CancelOnDrop, Inner, LoadError, Loader, Shelf, Watcher, assemble, blocking, collect, config,
+    loaded,
+};
+use crate::registry::{self, Descriptor, Manifest, Purpose, RegistryError, Session};
+use berth_model::image::ImageLayer;
+use berth_model::image::registry::{LayerStep, PullOrder, Wanted};
+use berth_model::stream::LoadedImage;
+use berth_model::{BlobDigest, Bytes, LayerId};
+use futures_util::{StreamExt as _, TryStreamExt as _};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::mpsc;
+
+/// Layers of one image that are downloaded at once, as Docker Engine does.
+const AT_ONCE: usize = 3;
+/// Broken connections in a row, none of which brought anything.
+const FAILURES_MAX: u32 = 5;
+/// Bytes that are written at once.
+const PIECE: usize = 1 << 20;
+
+/// Layers by the digests that a manifest has of them.
+type ByBlob = BTreeMap<BlobDigest, Arc<ReadLayer>>;
+
+/// An image that is on the datastore.
+type Stored = (config::Described, Vec<ImageLayer>);
+
+/// How a transfer goes on.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Told {
+    /// The registry has the image of this tag or digest.
+    Pulling {
+        tag: String,
+    },
+    Layer {
+        layer: String,
+        step: LayerStep,
+    },
+    Loaded(Box<LoadedImage>),
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum TransferError {
+    #[error(transparent)]
+    Registry(#[from] RegistryError),
+    #[error(transparent)]
+    Here(#[from] LoadError),
+}
+
+/// Who hears of a transfer.
+#[derive(Clone)]
+pub(super) struct Listener(pub mpsc::Sender<Told>);
+
+impl Listener {
+    /// Must be heard; fails if the client left.
+    pub async fn tell(&self, told: Told) -> Result<(), LoadError> {
+        self.0.send(told).await.map_err(|_| LoadError::Cancelled)
+    }
+
+    pub async fn layer(&self, layer: &str, step: LayerStep) -> Result<(), LoadError> {
+        self.tell(Told::Layer { layer: layer.to_owned(), step }).await
+    }
+
+    /// May be left out: the next step says more.
+    pub fn mention(&self, layer: &str, step: LayerStep) {
+        let _ = self.0.try_send(Told::Layer { layer: layer.to_owned(), step });
+    }
+}
+
+impl Loader {
+    /// Dropping the future cancels the work; what was loaded until then stands.
+    pub async fn pull(
+        &self,
+        shelf: Shelf,
+        order: PullOrder,
+        told: mpsc::Sender<Told>,
+    ) -> Result<(), TransferError> {
+        let listener = Listener(told);
+        let PullOrder { repository, wanted, credentials, .. } = order;
+        let session = self.inner.registries.open(&repository, credentials, Purpose::Pull)?;
+        let name = &repository.name;
+        let (separator, all) = match wanted {
+            Wanted::Digest(digest) => ('@', vec![digest.to_string()]),
+            Wanted::Tag(tag) => (':', vec![tag]),
+            Wanted::AllTags => (':', session.tags().await?),
+        };
+        for wanted in all {
+            let (inner, reference) = (&self.inner, format!("{name}{separator}{wanted}"));
+            let key = (shelf.endpoint, reference.clone());
+            let pulling = Told::Pulling { tag: wanted.clone() };
+            let (digest, (described, layers)) =
+                match up_to_date(&session, &shelf, &wanted, inner.recent.get(&key)).await? {
+                    Some(found) => listener.tell(pulling).await.map(|()| found)?,
+                    None => {
+                        let found = session.manifest(&wanted).await?;
+                        listener.tell(pulling).await?;
+                        (found.digest, inner.pull(&session, &shelf, &found, &listener).await?)
+                    }
+                };
+            inner.recent.insert(key, Pulled { digest, image: described.id });
+            let mut references = vec![reference, format!("{name}@{digest}")];
+            references.dedup();
+            listener.tell(Told::Loaded(Box::new(loaded(described, references, layers)))).await?;
+        }
+        Ok(())
+    }
+}
+
+/// The result of the last pull, if the endpoint still has it and the registry has nothing newer.
+async fn up_to_date(
+    session: &Session,
+    shelf: &Shelf,
+    wanted: &str,
+    last: Option<Pulled>,
+) -> Result<Option<(BlobDigest, Stored)>, TransferError> {
+    let Some(Pulled { digest, image }) = last else { return Ok(None) };
+    if !session.is_unchanged(wanted, digest).await? {
+        return Ok(None);
+    }
+    let shelf = shelf.clone();
+    let look = move || {
+        let described =
+            config::describe(base_disk::document(&shelf.datastore, image).ok()?).ok()?;
+        let layers = shelf.image(&described).filter(|_| described.id == image)?;
+        Some((digest, (described, layers)))
+    };
+    Ok(blocking(move || Ok(look())).await?)
+}
+
+impl Inner {
+    async fn pull(
+        self: &Arc<Self>,
+        session: &Session,
+        shelf: &Shelf,
+        found: &Manifest,
+        listener: &Listener,
+    ) -> Result<Stored, TransferError> {
+        let described = config::describe(session.small_blob(&found.config).await?)?;
+        let names: Vec<String> = found.layers.iter().map(|layer| layer.digest.short()).collect();
+        let (held, _turn) = match find(shelf, &described).await? {
+            Some(layers) => (Some(layers), None),
+            None => {
+                let turn = (shelf.datastore.id, described.id, Some(shelf.endpoint));
+                let turn = self.in_work.turn_without_a_thread(turn).await;
+                // Whoever had it before may have made the image.
+                (find(shelf, &described).await?, Some(turn))
+            }
+        };
+        let layers = match held {
+            Some(layers) => {
+                for name in &names {
+                    listener.layer(name, LayerStep::Present).await?;
+                }
+                layers
+            }
+            None => {
+                let (on, host, ids) = (shelf.datastore.clone(), self.host, &described.layers);
+                let places = ids.iter().map(|id| on.layer(*id)).collect();
+                let making = async {
+                    let disk = Arc::new(blocking(move || Disk::create(on, host)).await?);
+                    let Fetched { layers, new } =
+                        self.fetch_all(session, shelf, &disk, ids, &found.layers, listener).await?;
+                    let layers = self.put_together(shelf, described.clone(), layers, disk).await?;
+                    Ok::<_, TransferError>((layers, new))
+                };
+                let (layers, new) = collect::keeping(places, making).await?;
+                for name in &new {
+                    listener.layer(name, LayerStep::Pulled).await?;
+                }
+                layers
+            }
+        };
+        Ok((described, layers))
+    }
+
+    /// Every layer: those that the endpoint has from the datastore, the others from the registry.
+    async fn fetch_all(
+        &self,
+        session: &Session,
+        shelf: &Shelf,
+        disk: &Arc<Disk>,
+        ids: &[LayerId],
+        layers: &[Descriptor],
+        listener: &Listener,
+    ) -> Result<Fetched, TransferError> {
+        let (mut stored, mut wanted) = (BTreeMap::new(), Vec::new());
+        // An image may have one of them many times.
+        let mut asked = BTreeSet::new();
+        let (on, ids) = (shelf.clone(), ids.to_vec());
+        let look = move || Ok(ids.iter().map(|id| on.layer(*id)).collect::<Vec<_>>());
+        let mut held = blocking(look).await?.into_iter();
+        for layer in layers {
+            let short = layer.digest.short();
+            let label = Label { name: layer.digest.to_string(), short: short.clone() };
+            let known = held.next().flatten();
+            let step = if known.is_some() { LayerStep::Present } else { LayerStep::Wanted };
+            listener.layer(&short, step).await?;
+            if let Some(known) = known {
+                stored.insert(layer.digest, (known, label));
+            } else if asked.insert(layer.digest) {
+                wanted.push((layer, label));
+                if wanted.len() > AT_ONCE {
+                    listener.layer(&short, LayerStep::Waiting).await?;
+                }
+            }
+        }
+        let new = wanted.iter().map(|(_, label)| label.short.clone()).collect();
+        let again = self.reread(stored, disk)?;
+        let fetched = wanted.into_iter().map(|(layer, label)| async move {
+            let fetched = self.fetch(session, disk, layer, label, listener).await?;
+            Ok::<_, TransferError>((layer.digest, Arc::new(fetched)))
+        });
+        let fetched = futures_util::stream::iter(fetched).buffer_unordered(AT_ONCE).try_collect();
+        let mut all: ByBlob = fetched.await?;
+        all.extend(again.finish().await?);
+        let layers = layers.iter().filter_map(|layer| all.get(&layer.digest).cloned()).collect();
+        Ok(Fetched { layers, new })
+    }
+
+    /// Puts layers that are on the datastore into the disk, while others come.
+    fn reread(
+        &self,
+        stored: BTreeMap<BlobDigest, (StoredLayer, Label)>,
+        disk: &Arc<Disk>,
+    ) -> Result<Work<ByBlob>, LoadError> {
+        let (limit, disk) = (self.limit, disk.clone());
+        Work::begin(move |watcher| {
+            let read = |(digest, (layer, label))| {
+                let layer = layers::reread(layer, label, limit, &disk, watcher)?;
+                Ok((digest, Arc::new(layer)))
+            };
+            stored.into_iter().map(read).collect()
+        })
+    }
+
+    async fn fetch(
+        &self,
+        session: &Session,
+        disk: &Arc<Disk>,
+        wanted: &Descriptor,
+        label: Label,
+        listener: &Listener,
+    ) -> Result<ReadLayer, TransferError> {
+        if wanted.size > self.limit {
+            return Err(LoadError::TooLarge { limit: self.limit }.into());
+        }
+        let short = label.short.clone();
+        let (limit, disk, digest) = (self.limit, disk.clone(), wanted.digest);
+        let intake = Intake::begin(move |feed, watcher| {
+            layers::take(feed, Some(digest), label, limit, &disk, watcher)
+        })?;
+        let mut download = Download { intake: Some(intake), received: 0 };
+        let mut failures = 0;
+        loop {
+            let before = download.received;
+            match download.receive(session, wanted, &short, listener).await {
+                Ok(()) => break,
+                Err(TransferError::Registry(error))
+                    if error.passes() && failures < FAILURES_MAX =>
+                {
+                    failures = if download.received > before { 1 } else { failures + 1 };
+                    let seconds = error.retry_after().map_or(1 << failures, |wait| wait.as_secs());
+                    tracing::info!(layer = short, %error, seconds, "a download broke off");
+                    listener.layer(&short, LayerStep::Retrying { seconds }).await?;
+                    tokio::time::sleep(Duration::from_secs(seconds)).await;
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        listener.layer(&short, LayerStep::Verifying).await?;
+        self.metrics.registry_received.inc_by(download.received);
+        let layer = download.intake.ok_or(LoadError::Cancelled)?.finish().await?;
+        listener.layer(&short, LayerStep::Downloaded).await?;
+        // It was, while it came.
+        let all = layer.layer.record.size;
+        listener.mention(&short, LayerStep::Extracting { current: all, total: all });
+        Ok(layer)
+    }
+
+    /// The part that needs no registry any more.
+    async fn put_together(
+        self: &Arc<Self>,
+        shelf: &Shelf,
+        described: config::Described,
+        layers: Vec<Arc<ReadLayer>>,
+        disk: Arc<Disk>,
+    ) -> Result<Vec<ImageLayer>, TransferError> {
+        let _slot = self.pull_slots.acquire().await.map_err(|_| LoadError::Cancelled)?;
+        let cancelled = CancelOnDrop::default();
+        let (flag, shelf, in_work) = (cancelled.flag.clone(), shelf.clone(), self.in_work.clone());
+        let work = move || {
+            let watcher = Watcher::unheard(flag);
+            let _turn = in_work.turn((shelf.datastore.id, described.id, None), &watcher)?;
+            assemble(&shelf, &described, layers, &disk, &watcher)
+        };
+        Ok(blocking(work).await?)
+    }
+}
+
+/// The layers of an image that the endpoint has. Looked for off the actors' threads: a datastore may take
+/// long to answer.
+async fn find(
+    shelf: &Shelf,
+    described: &config::Described,
+) -> Result<Option<Vec<ImageLayer>>, LoadError> {
+    let (shelf, described) = (shelf.clone(), described.clone());
+    blocking(move || Ok(shelf.image(&described))).await
+}
+
+/// All layers of an image, lowest first, and how those are called that came.
+struct Fetched {
+    layers: Vec<Arc<ReadLayer>>,
+    new: Vec<String>,
+}
+
+/// A layer on its way in. It is gone once the work on it failed.
+struct Download {
+    intake: Option<Intake<ReadLayer>>,
+    received: u64,
+}
+
+impl Download {
+    /// Takes what comes, from where it stands.
+    async fn receive(
+        &mut self,
+        session: &Session,
+        wanted: &Descriptor,
+        short: &str,
+        listener: &Listener,
+    ) -> Result<(), TransferError> {
+        let held = self.received;
+        if held == wanted.size && held > 0 {
+            return Ok(());
+        }
+        let (mut response, start) = session.blob(wanted.digest, held).await?;
+        // Of a registry that sends all of it again, what is there already.
+        let mut known = held - start;
+        let mut piece: Vec<u8> = Vec::with_capacity(PIECE);
+        loop {
+            let came = registry::chunk(&mut response).await;
+            let over = !matches!(came, Ok(Some(_)));
+            if let Ok(Some(bytes)) = &came {
+                let skipped = known.min(bytes.len() as u64);
+                known -= skipped;
+                piece.extend_from_slice(&bytes[usize::try_from(skipped).unwrap_or(bytes.len())..]);
+            }
+            if piece.len() >= PIECE || over {
+                self.write(std::mem::take(&mut piece), wanted.size).await?;
+                let (current, total) = (Bytes(self.received), Bytes(wanted.size));
+                listener.mention(short, LayerStep::Downloading { current, total });
+            }
+            if came?.is_none() {
+                return Ok(());
+            }
+        }
+    }
+
+    async fn write(&mut self, piece: Vec<u8>, most: u64) -> Result<(), TransferError> {
+        let intake = self.intake.take().ok_or(LoadError::Cancelled)?;
+        self.received += piece.len() as u64;
+        if self.received > most {
+            let reason = "a layer is longer than its manifest says".to_owned();
+            return Err(RegistryError::Answer(reason).into());
+        }
+        self.intake = Some(intake.push(piece).await?);
+        Ok(())
+    }
+}

@@ -1,0 +1,175 @@
+//! Images to a registry: the layers that it lacks, the config, a manifest.
+//!
+//! Promises: a layer that came packed goes out as the same bytes, so that a registry which has it takes
+//! nothing twice; one that came plain is packed the same way each time. Three layers go at once.
+
+use super::layers::StoredLayer;
+use super::pull::{Listener, Told, TransferError};
+use super::spool::Section;
+use super::{Inner, LoadError, Loader, base_disk, blocking, collect, config};
+use crate::registry::{Begun, Descriptor, Purpose, PushedManifest, Session};
+use berth_model::image::registry::{LayerStep, PushOrder};
+use berth_model::{BlobDigest, Bytes};
+use berth_node_datastore::Datastore;
+use futures_util::{Stream, StreamExt as _, TryStreamExt as _};
+use sha2::{Digest as _, Sha256};
+use std::io::Read as _;
+use std::sync::Arc;
+use tokio::sync::mpsc;
+
+const AT_ONCE: usize = 3;
+const PIECE: usize = 256 << 10;
+/// Tries of one upload.
+const TRIES: u32 = 3;
+const CONFIG: &str = "application/vnd.docker.container.image.v1+json";
+const LAYER: &str = "application/vnd.docker.image.rootfs.diff.tar.gzip";
+
+impl Loader {
+    /// Answers digest and size of the manifest.
+    pub async fn push(
+        &self,
+        datastore: Arc<Datastore>,
+        order: PushOrder,
+        told: mpsc::Sender<Told>,
+    ) -> Result<(BlobDigest, Bytes), TransferError> {
+        let (inner, listener) = (&self.inner, Listener(told));
+        let PushOrder { image, repository, tag, related, credentials, .. } = order;
+        let on = datastore.clone();
+        let (document, layers) = blocking(move || {
+            let document = base_disk::document(&on, image).map_err(|source| LoadError::Io {
+                what: format!("read the config of image {}", image.short()),
+                source,
+            })?;
+            let described = config::describe(document)?;
+            let find = |id: &berth_model::LayerId| {
+                StoredLayer::find(&on, *id).ok_or_else(|| LoadError::LayerGone(id.short()))
+            };
+            let layers = described.layers.iter().map(find).collect::<Result<Vec<_>, _>>()?;
+            Ok((described.document.into_bytes(), layers))
+        })
+        .await?;
+        for layer in &layers {
+            listener.layer(&layer.record.id.short(), LayerStep::Preparing).await?;
+        }
+        let purpose = Purpose::Push { related: related.clone() };
+        let session = inner.registries.open(&repository, credentials, purpose)?;
+        session.enter().await?;
+        let sent = layers.iter().enumerate().map(|(number, layer)| {
+            let (session, related, listener) = (&session, related.first(), &listener);
+            let datastore = &datastore;
+            async move {
+                if number >= AT_ONCE {
+                    listener.mention(&layer.record.id.short(), LayerStep::Waiting);
+                }
+                inner.send(session, datastore, layer, related.map(String::as_str), listener).await
+            }
+        });
+        let places = layers.iter().map(|layer| datastore.layer(layer.record.id)).collect();
+        let sending = futures_util::stream::iter(sent).buffered(AT_ONCE).try_collect();
+        let sent: Vec<Descriptor> = collect::keeping(places, sending).await?;
+        let digest = BlobDigest::from_bytes(Sha256::digest(&document).into());
+        let size = document.len() as u64;
+        if !session.has_blob(digest).await?
+            && let Begun::Upload(url) = session.begin(digest, None).await?
+        {
+            let whole = || {
+                let document = bytes::Bytes::from(document.clone());
+                futures_util::stream::iter([Ok::<_, LoadError>(document)])
+            };
+            session.upload(&url, digest, size, whole).await?;
+        }
+        let manifest = PushedManifest::new(Descriptor::new(CONFIG, digest, size), sent);
+        session.put_manifest(&tag, &manifest).await?;
+        Ok((manifest.digest, Bytes(manifest.size)))
+    }
+}
+
+impl Inner {
+    async fn send(
+        &self,
+        session: &Session,
+        datastore: &Arc<Datastore>,
+        layer: &StoredLayer,
+        related: Option<&str>,
+        listener: &Listener,
+    ) -> Result<Descriptor, TransferError> {
+        let short = layer.record.id.short();
+        let mounted = || LayerStep::Mounted(related.unwrap_or_default().to_owned());
+        // An upload that was begun in vain and is as good for what follows.
+        let mut upload = None;
+        if let Some((digest, size)) = layer.known_packed() {
+            let descriptor = Descriptor::new(LAYER, digest, size);
+            if session.has_blob(digest).await? {
+                listener.layer(&short, LayerStep::Present).await?;
+                return Ok(descriptor);
+            }
+            match session.begin(digest, related).await? {
+                Begun::Upload(url) => upload = Some(url),
+                Begun::Mounted => {
+                    listener.layer(&short, mounted()).await?;
+                    return Ok(descriptor);
+                }
+            }
+        }
+        let (on, packing) = (datastore.clone(), layer.clone());
+        let (section, digest) = blocking(move || packing.packed(&on)).await?;
+        let size = section.len();
+        let descriptor = Descriptor::new(LAYER, digest, size);
+        if session.has_blob(digest).await? {
+            listener.layer(&short, LayerStep::Present).await?;
+            return Ok(descriptor);
+        }
+        let mut tries = 1;
+        loop {
+            let begun = match upload.take() {
+                Some(url) => Begun::Upload(url),
+                None => session.begin(digest, related).await?,
+            };
+            let Begun::Upload(url) = begun else {
+                listener.layer(&short, mounted()).await?;
+                return Ok(descriptor);
+            };
+            let pieces = || pieces(section.clone(), short.clone(), listener.clone());
+            match session.upload(&url, digest, size, pieces).await {
+                Ok(()) => break,
+                Err(error) if error.passes() && tries < TRIES => {
+                    tracing::info!(layer = short, %error, "an upload broke off; it begins again");
+                    tokio::time::sleep(error.retry_after().unwrap_or_default()).await;
+                    tries += 1;
+                }
+                Err(error) => return Err(error.into()),
+            }
+        }
+        self.metrics.registry_sent.inc_by(size);
+        listener.layer(&short, LayerStep::Pushed).await?;
+        Ok(descriptor)
+    }
+}
+
+/// A file for the body of a request, read off the actors' threads.
+fn pieces(
+    section: Section,
+    short: String,
+    listener: Listener,
+) -> impl Stream<Item = Result<bytes::Bytes, LoadError>> + Send + 'static {
+    let total = Bytes(section.len());
+    let read = move |mut section: Section| {
+        let (short, listener) = (short.clone(), listener.clone());
+        async move {
+            let piece = blocking(move || {
+                let mut piece = vec![0; PIECE];
+                let count = section
+                    .read(&mut piece)
+                    .map_err(|source| LoadError::Io { what: "read a layer".into(), source })?;
+                piece.truncate(count);
+                Ok((piece, section))
+            });
+            let (piece, section) = piece.await?;
+            let current = Bytes(total.0 - section.len());
+            listener.mention(&short, LayerStep::Pushing { current, total });
+            let piece = bytes::Bytes::from(piece);
+            Ok::<_, LoadError>((!piece.is_empty()).then_some((piece, section)))
+        }
+    };
+    futures_util::stream::try_unfold(section, read)
+}

@@ -1,0 +1,225 @@
+//! Why a registry did not do what it was asked for, in the words of Docker Engine, which clients know.
+
+use super::{patience, retry};
+use berth_model::image::registry::{RegistryTrouble, Repository};
+use reqwest::header::{RETRY_AFTER, WWW_AUTHENTICATE};
+use reqwest::{Response, StatusCode};
+use serde::Deserialize;
+use std::path::PathBuf;
+use std::time::Duration;
+
+/// Longest refusal that is read, in bytes.
+const REFUSAL_MAX: usize = 64 << 10;
+
+#[derive(Debug, thiserror::Error)]
+pub enum RegistryError {
+    #[error("the HTTP client cannot be set up: check `registries.proxy`")]
+    Setup(#[source] reqwest::Error),
+    #[error("TLS cannot be set up")]
+    Tls(#[source] rustls::Error),
+    #[error("certificate {} cannot be used: {reason}", path.display())]
+    Certificate { path: PathBuf, reason: String },
+    #[error("{0}")]
+    Unreachable(String),
+    /// It leads to where it may not lead.
+    #[error("{0}")]
+    Astray(String),
+    /// As the registry says it: a code and a text.
+    #[error("{}: {message}", .code.to_lowercase().replace('_', " "))]
+    Refused { status: u16, code: String, message: String },
+    /// The registry is busy, and sent `Retry-After`.
+    #[error("{refusal}; retry after {} seconds", .retry_after.as_secs())]
+    Throttled { refusal: Box<RegistryError>, retry_after: Duration },
+    #[error("no basic auth credentials")]
+    NoCredentials,
+    #[error("{what} does not have the digest {expected}")]
+    Digest { what: String, expected: String },
+    #[error("the registry answered what cannot be understood: {0}")]
+    Answer(String),
+    #[error("no matching manifest for {0} in the manifest list entries")]
+    NoPlatform(&'static str),
+}
+
+impl RegistryError {
+    /// Of the address that was asked only the host is told: the rest may hold a user's name.
+    pub fn unreachable(error: reqwest::Error) -> RegistryError {
+        let host = error.url().map(|url| url.origin().ascii_serialization());
+        let causes = berth_node_base::causes::with_causes(&error.without_url());
+        RegistryError::Unreachable(match host {
+            Some(host) => format!("{host}: {causes}"),
+            None => causes,
+        })
+    }
+
+    pub fn setup(error: reqwest::Error) -> RegistryError {
+        RegistryError::Setup(error.without_url())
+    }
+
+    /// What the registry says of a request that it did not carry out.
+    pub async fn of(response: Response) -> RegistryError {
+        let header = response.headers().get(RETRY_AFTER).and_then(|value| value.to_str().ok());
+        let delay =
+            header.and_then(|value| retry::parse_retry_after(value, berth_node_base::clock::now()));
+        let refusal = RegistryError::refusal(response).await;
+        match delay.filter(|_| refusal.is_busy()) {
+            Some(retry_after) => RegistryError::Throttled { refusal: refusal.into(), retry_after },
+            None => refusal,
+        }
+    }
+
+    async fn refusal(mut response: Response) -> RegistryError {
+        #[derive(Default, Deserialize)]
+        struct Refusal {
+            #[serde(default)]
+            errors: Vec<Single>,
+        }
+        #[derive(Deserialize)]
+        struct Single {
+            #[serde(default)]
+            code: String,
+            #[serde(default)]
+            message: String,
+        }
+        let status = response.status();
+        let shown = response.headers().get_all(WWW_AUTHENTICATE).iter();
+        if shown.flat_map(|value| value.to_str()).any(|text| text.contains("insufficient_scope")) {
+            return RegistryError::Refused {
+                status: status.as_u16(),
+                code: "DENIED".to_owned(),
+                message: "requested access to the resource is denied".to_owned(),
+            };
+        }
+        let mut body = Vec::new();
+        while let Ok(Some(piece)) = patience::chunk(&mut response).await {
+            body.extend_from_slice(&piece);
+            if body.len() > REFUSAL_MAX {
+                break;
+            }
+        }
+        let refusal: Refusal = serde_json::from_slice(&body).unwrap_or_default();
+        let (code, message) = match refusal.errors.into_iter().next() {
+            Some(single) => (single.code, single.message),
+            // An answer to HEAD has no body.
+            None if status == StatusCode::NOT_FOUND => {
+                ("MANIFEST_UNKNOWN".to_owned(), "manifest unknown".to_owned())
+            }
+            None if status == StatusCode::UNAUTHORIZED => {
+                ("UNAUTHORIZED".to_owned(), "authentication required".to_owned())
+            }
+            None => ("received unexpected HTTP status".to_owned(), status.to_string()),
+        };
+        let clean = |text: String| text.chars().filter(|c| !c.is_control()).take(500).collect();
+        RegistryError::Refused {
+            status: status.as_u16(),
+            code: clean(code),
+            message: clean(message),
+        }
+    }
+
+    pub fn is_missing(&self) -> bool {
+        matches!(self, RegistryError::Refused { status: 404, .. })
+    }
+
+    /// Whether the registry is overloaded, or limits the rate of requests.
+    pub(super) fn is_busy(&self) -> bool {
+        matches!(self, RegistryError::Throttled { .. })
+            || matches!(self, RegistryError::Refused { status, .. } if retry::BUSY.contains(status))
+    }
+
+    /// Whether the registry answered, and would answer the same again.
+    pub(super) fn is_rejection(&self) -> bool {
+        matches!(self, RegistryError::Refused { .. }) && !self.is_busy()
+    }
+
+    /// How long the registry asked to be left alone.
+    pub fn retry_after(&self) -> Option<Duration> {
+        let RegistryError::Throttled { retry_after, .. } = self else { return None };
+        Some(*retry_after)
+    }
+
+    /// Whether asking again may help.
+    pub fn passes(&self) -> bool {
+        match self {
+            RegistryError::Unreachable(_) => true,
+            RegistryError::Refused { status, .. } => self.is_busy() || *status >= 500,
+            RegistryError::Throttled { retry_after, .. } => *retry_after <= retry::RETRY_AFTER_MAX,
+            RegistryError::Setup(_)
+            | RegistryError::Tls(_)
+            | RegistryError::Certificate { .. }
+            | RegistryError::Astray(_)
+            | RegistryError::NoCredentials
+            | RegistryError::Digest { .. }
+            | RegistryError::Answer(_)
+            | RegistryError::NoPlatform(_) => false,
+        }
+    }
+
+    /// For a client that wanted `name` (with its tag) of a repository.
+    pub fn told(&self, repository: &Repository, name: &str) -> (RegistryTrouble, String) {
+        let text = berth_node_base::causes::with_causes(self);
+        match self {
+            RegistryError::Refused { code, .. } => match code.as_str() {
+                "DENIED" => {
+                    let hidden = format!(
+                        "pull access denied for {}, repository does not exist or may require \
+                         'docker login': {text}",
+                        repository.name
+                    );
+                    (RegistryTrouble::Missing, hidden)
+                }
+                "MANIFEST_UNKNOWN" => {
+                    (RegistryTrouble::Missing, format!("manifest for {name} not found: {text}"))
+                }
+                "NAME_UNKNOWN" => {
+                    let unknown = format!("repository {} not found: {text}", repository.name);
+                    (RegistryTrouble::Missing, unknown)
+                }
+                "UNAUTHORIZED" => (RegistryTrouble::Unauthorized, text),
+                _ => (RegistryTrouble::Other, text),
+            },
+            RegistryError::NoPlatform(_) => (RegistryTrouble::Missing, text),
+            RegistryError::NoCredentials => (RegistryTrouble::Unauthorized, text),
+            RegistryError::Unreachable(_) => (RegistryTrouble::Unreachable, text),
+            RegistryError::Setup(_)
+            | RegistryError::Tls(_)
+            | RegistryError::Certificate { .. }
+            | RegistryError::Astray(_)
+            | RegistryError::Throttled { .. }
+            | RegistryError::Digest { .. }
+            | RegistryError::Answer(_) => (RegistryTrouble::Other, text),
+        }
+    }
+}
+
+#[cfg(test)]
+mod parsers {
+    use super::*;
+    use berth_fuzz::Fuzz;
+    use futures_util::FutureExt as _;
+
+    #[test]
+    fn refusals() {
+        // Answers are waited for with a clock.
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
+        let _within = runtime.enter();
+        let repository = Repository {
+            registry: "registry.example".to_owned(),
+            path: "busybox".to_owned(),
+            name: "registry.example/busybox".to_owned(),
+        };
+        let seeds = ["DENIED", "MANIFEST_UNKNOWN", "NAME_UNKNOWN", "UNAUTHORIZED"].map(|code| {
+            let single = serde_json::json!({"code": code, "message": "no", "detail": [{}]});
+            serde_json::json!({"errors": [single]}).to_string().into_bytes()
+        });
+        let words = ["null", "\\u001b", "[[[[", "{\"\":", "{},"];
+        Fuzz::new(seeds).with_words(&words).run(|input| {
+            let mut response = hyper::Response::new(input.to_vec());
+            *response.status_mut() = StatusCode::BAD_REQUEST;
+            let refused = RegistryError::of(response.into()).now_or_never();
+            let refused = refused.expect("all of it is there");
+            let (trouble, text) = refused.told(&repository, "busybox:latest");
+            assert!(!text.contains(char::is_control) && text.chars().count() < 2000, "{text:?}");
+            if trouble == RegistryTrouble::Other { Err(text) } else { Ok(()) }
+        });
+    }
+}

@@ -1,0 +1,242 @@
+//! Manifests of images and lists of them, of Docker and OCI.
+//!
+//! Promises: a manifest is what its digest says; of a list the entry that fits linux/amd64 best is
+//! taken. Does not: read the first, unsigned-for-long format, which registries have given up.
+
+use super::platform::{Fit, PLATFORM, PlatformOf};
+use super::session::read_document;
+use super::{RegistryError, Session};
+use berth_model::image::registry::{Distribution, Platform};
+use berth_model::{BlobDigest, Bytes};
+use reqwest::Method;
+use reqwest::header::{ACCEPT, CONTENT_TYPE};
+use serde::{Deserialize, Serialize};
+use sha2::{Digest as _, Sha256};
+
+/// Bound of a manifest and of a config document, in bytes.
+pub const DOCUMENT_MAX: usize = 4 << 20;
+const ACCEPTED: &str = "application/vnd.docker.distribution.manifest.v2+json, \
+     application/vnd.docker.distribution.manifest.list.v2+json, \
+     application/vnd.oci.image.manifest.v1+json, application/vnd.oci.image.index.v1+json";
+const DIGEST_HEADER: &str = "docker-content-digest";
+const DOCKER_MANIFEST: &str = "application/vnd.docker.distribution.manifest.v2+json";
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Descriptor {
+    #[serde(default)]
+    pub media_type: String,
+    pub size: u64,
+    pub digest: BlobDigest,
+    #[serde(default, skip_serializing)]
+    platform: Option<PlatformOf>,
+}
+
+impl Descriptor {
+    pub fn new(media_type: &str, digest: BlobDigest, size: u64) -> Descriptor {
+        Descriptor { media_type: media_type.to_owned(), size, digest, platform: None }
+    }
+}
+
+/// The image behind a name.
+pub struct Manifest {
+    /// Of what the name leads to: the manifest, or the list that it stands in.
+    pub digest: BlobDigest,
+    pub config: Descriptor,
+    /// Lowest first.
+    pub layers: Vec<Descriptor>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Document {
+    #[serde(default)]
+    media_type: String,
+    config: Option<Descriptor>,
+    layers: Option<Vec<Descriptor>>,
+    manifests: Option<Vec<Descriptor>>,
+}
+
+impl Document {
+    /// Of a list, the entry for our guests.
+    fn ours(&self) -> Result<Option<BlobDigest>, RegistryError> {
+        let Some(entries) = &self.manifests else { return Ok(None) };
+        let fitting = entries.iter().filter_map(|entry| {
+            let fit = Fit::of(entry.platform.as_ref())?;
+            Some((fit, entry))
+        });
+        // The first of the best.
+        let ours = fitting.min_by_key(|(fit, _)| *fit);
+        ours.map(|(_, ours)| Some(ours.digest)).ok_or(RegistryError::NoPlatform(PLATFORM))
+    }
+
+    fn image(self, wanted: &str, digest: BlobDigest) -> Result<Manifest, RegistryError> {
+        match (self.config, self.layers) {
+            (Some(config), Some(layers)) => Ok(Manifest { digest, config, layers }),
+            (None, _) | (_, None) => {
+                Err(RegistryError::Answer(format!("its manifest of {wanted} is of no image")))
+            }
+        }
+    }
+}
+
+struct Fetched {
+    digest: BlobDigest,
+    size: u64,
+    media_type: String,
+    document: Document,
+}
+
+impl Fetched {
+    /// `said` is the media type of the answer.
+    fn read(wanted: &str, said: String, body: &[u8]) -> Result<Fetched, RegistryError> {
+        let digest = BlobDigest::from_bytes(Sha256::digest(body).into());
+        if wanted.parse().is_ok_and(|expected: BlobDigest| expected != digest) {
+            let (what, expected) = ("the registry's manifest".to_owned(), wanted.to_owned());
+            return Err(RegistryError::Digest { what, expected });
+        }
+        let document: Document = serde_json::from_slice(body)
+            .map_err(|error| RegistryError::Answer(format!("its manifest of {wanted}: {error}")))?;
+        let stated = &document.media_type;
+        let media_type = if stated.is_empty() { said } else { stated.clone() };
+        Ok(Fetched { digest, size: body.len() as u64, media_type, document })
+    }
+}
+
+impl Session {
+    /// The image of a tag or digest.
+    pub async fn manifest(&self, wanted: &str) -> Result<Manifest, RegistryError> {
+        let top = self.fetch(wanted).await?;
+        let document = match top.document.ours()? {
+            None => top.document,
+            Some(ours) => self.fetch(&ours.to_string()).await?.document,
+        };
+        document.image(wanted, top.digest)
+    }
+
+    /// Whether a tag or digest still names this manifest. It sends HEAD, which Docker Hub does not
+    /// count as a pull. `false` if the registry does not tell: a GET then gives the answer or the
+    /// reason, for a response to HEAD has no body.
+    pub async fn is_unchanged(
+        &self,
+        wanted: &str,
+        digest: BlobDigest,
+    ) -> Result<bool, RegistryError> {
+        let accept = |request: reqwest::RequestBuilder| request.header(ACCEPT, ACCEPTED);
+        let response = match self.object(Method::HEAD, "manifests", wanted, accept).await {
+            Ok(response) => response,
+            Err(error) if error.is_rejection() || self.has_mirror() => return Ok(false),
+            Err(error) => return Err(error),
+        };
+        let header = response.headers().get(DIGEST_HEADER).and_then(|value| value.to_str().ok());
+        Ok(header.unwrap_or(wanted) == digest.to_string())
+    }
+
+    async fn fetch(&self, wanted: &str) -> Result<Fetched, RegistryError> {
+        let accept = |request: reqwest::RequestBuilder| request.header(ACCEPT, ACCEPTED);
+        let get = || self.object(Method::GET, "manifests", wanted, accept);
+        let (said, body) = read_document(get).await?;
+        Fetched::read(wanted, said, &body)
+    }
+
+    /// Puts a manifest under a tag.
+    pub async fn put_manifest(
+        &self,
+        tag: &str,
+        manifest: &PushedManifest,
+    ) -> Result<(), RegistryError> {
+        let put = |request: reqwest::RequestBuilder| {
+            request.header(CONTENT_TYPE, DOCKER_MANIFEST).body(manifest.bytes.clone())
+        };
+        self.object(Method::PUT, "manifests", tag, put).await.map(drop)
+    }
+}
+
+/// What a registry has under a name, without the image itself.
+pub async fn distribution(session: &Session, wanted: &str) -> Result<Distribution, RegistryError> {
+    let found = session.fetch(wanted).await?;
+    let platforms = match (&found.document.manifests, &found.document.config) {
+        (Some(entries), _) => entries.iter().filter_map(|entry| entry.platform.clone()).collect(),
+        (None, Some(config)) => {
+            vec![platform_of(&session.small_blob(config).await?)?]
+        }
+        (None, None) => Vec::new(),
+    };
+    let shown = |platform: PlatformOf| {
+        let PlatformOf { architecture, os, variant } = platform;
+        Platform { architecture, os, variant }
+    };
+    Ok(Distribution {
+        media_type: found.media_type,
+        digest: found.digest,
+        size: Bytes(found.size),
+        platforms: platforms.into_iter().map(shown).collect(),
+    })
+}
+
+/// `config` is the config document of an image.
+fn platform_of(config: &[u8]) -> Result<PlatformOf, RegistryError> {
+    serde_json::from_slice(config)
+        .map_err(|error| RegistryError::Answer(format!("the image's config: {error}")))
+}
+
+/// A manifest as Docker Engine writes it, so that the same image has the same digest.
+pub struct PushedManifest {
+    bytes: Vec<u8>,
+    pub digest: BlobDigest,
+    pub size: u64,
+}
+
+impl PushedManifest {
+    pub fn new(config: Descriptor, layers: Vec<Descriptor>) -> PushedManifest {
+        #[derive(Serialize)]
+        #[serde(rename_all = "camelCase")]
+        struct Written {
+            schema_version: u8,
+            media_type: &'static str,
+            config: Descriptor,
+            layers: Vec<Descriptor>,
+        }
+        let written = Written { schema_version: 2, media_type: DOCKER_MANIFEST, config, layers };
+        let mut bytes = Vec::new();
+        let indent = serde_json::ser::PrettyFormatter::with_indent(b"   ");
+        let mut serializer = serde_json::Serializer::with_formatter(&mut bytes, indent);
+        written.serialize(&mut serializer).expect("texts and numbers can be written to memory");
+        let digest = BlobDigest::from_bytes(Sha256::digest(&bytes).into());
+        PushedManifest { digest, size: bytes.len() as u64, bytes }
+    }
+}
+
+#[cfg(test)]
+mod parsers {
+    use super::*;
+    use berth_fuzz::Fuzz;
+
+    const WORDS: [&str; 6] = ["null", "-1", "sha256:", "amd64", "[[[[", "{\"\":"];
+
+    #[test]
+    fn manifests() {
+        let descriptor = |size| Descriptor::new("a/b", BlobDigest::from_bytes([1; 32]), size);
+        let image = PushedManifest::new(descriptor(7), vec![descriptor(300), descriptor(0)]);
+        let of = |os: &str| {
+            let digest = BlobDigest::from_bytes([2; 32]).to_string();
+            let platform = serde_json::json!({"os": os, "architecture": "amd64", "variant": "v1"});
+            serde_json::json!({"size": 1, "digest": digest, "platform": platform})
+        };
+        let list = serde_json::json!({"mediaType": "a/b", "manifests": [of("other"), of("linux")]});
+        let seeds = [image.bytes, list.to_string().into_bytes()];
+        Fuzz::new(seeds).with_words(&WORDS).run(|input| -> Result<(), RegistryError> {
+            let read = Fetched::read("latest", "a/b".to_owned(), input)?;
+            match read.document.ours()? {
+                Some(_) => Ok(()),
+                None => read.document.image("latest", read.digest).map(drop),
+            }
+        });
+    }
+
+    #[test]
+    fn platforms_of_images() {
+        let config = r#"{"os": "linux", "architecture": "arm", "variant": "v7", "rootfs": {}}"#;
+        Fuzz::new([config.into()]).with_words(&WORDS).run(platform_of);
+    }
+}

@@ -1,0 +1,231 @@
+//! Image registries: the distribution protocol, as a client.
+//!
+//! ```text
+//!  Registries ── open(repository, credentials) ──► Session ──► manifests, blobs, uploads
+//!     │ mirrors, certificates, proxy                  │ 401: a token, once, and again
+//!     └ one HTTP client a way of trusting             └ every answer is held against its digest
+//! ```
+//! Promises: credentials go to the registry that was asked for and to whom it names for tokens, never
+//! into a log or an error; manifests are what their digest says; no registry leads this node to itself.
+//! Does not: know datastores or images; `images` does. A client of our own because progress, resuming,
+//! mirrors and Docker's words of refusal need every answer as it comes.
+
+mod blobs;
+mod error;
+mod manifest;
+mod options;
+mod outward;
+mod patience;
+mod platform;
+mod retry;
+mod session;
+#[cfg(any(test, feature = "testing"))]
+pub mod testing;
+#[cfg(test)]
+mod tests;
+#[cfg(test)]
+mod tls_tests;
+mod token;
+mod transport;
+#[cfg(test)]
+mod transport_tests;
+mod trust;
+#[cfg(test)]
+mod way_tests;
+
+pub use blobs::Begun;
+pub use error::RegistryError;
+pub use manifest::{DOCUMENT_MAX, Descriptor, Manifest, PushedManifest, distribution};
+pub use options::RegistryOptions;
+pub use patience::chunk;
+pub use platform::{Fit, PlatformOf};
+pub use session::{Purpose, Session};
+
+use berth_model::image::registry::{Credentials, Repository};
+use outward::Lookup;
+use reqwest::redirect::Policy;
+use reqwest::{Client, NoProxy, Proxy, Url};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, SystemTime};
+use transport::Transport;
+use trust::Trust;
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// What Docker Hub is called, and where it is.
+const HUB: (&str, &str) = ("docker.io", "https://registry-1.docker.io");
+/// Where its images are searched for.
+const HUB_INDEX: &str = "https://index.docker.io";
+/// Registries whose connections are kept. Tenants say which there are.
+const KNOWN_MAX: usize = 64;
+
+/// The registries that this node reaches. Clones share their connections.
+#[derive(Clone)]
+pub struct Registries {
+    inner: Arc<Inner>,
+}
+
+struct Inner {
+    options: Arc<RegistryOptions>,
+    /// Made when they are first asked; who was asked last stands last.
+    known: Mutex<Vec<Known>>,
+}
+
+/// A registry that was asked before.
+struct Known {
+    host: String,
+    insecure: bool,
+    /// When its directory of certificates, and each file in there, was last changed; empty without one.
+    certificates: Vec<SystemTime>,
+    transport: Transport,
+}
+
+/// One way to a registry.
+#[derive(Clone)]
+struct Way {
+    /// `https://registry.example`, without a slash at the end.
+    base: String,
+    transport: Transport,
+    /// Not the registry itself: what it does not have may be there.
+    mirror: bool,
+    /// Used only if the registry's name resolves into an insecure network.
+    by_address: bool,
+}
+
+impl Way {
+    /// Whether an address is of this registry and no other.
+    fn is_at(&self, url: &Url) -> bool {
+        Url::parse(&self.base).is_ok_and(|base| base.origin() == url.origin())
+    }
+
+    async fn is_allowed(&self) -> bool {
+        if !self.by_address {
+            return true;
+        }
+        let Ok(base) = Url::parse(&self.base) else { return false };
+        self.transport.options.covers(&outward::resolve(&base).await)
+    }
+}
+
+impl Registries {
+    pub fn new(options: RegistryOptions) -> Registries {
+        let options = Arc::new(options);
+        Registries { inner: Arc::new(Inner { options, known: Mutex::default() }) }
+    }
+
+    /// Nothing is asked yet.
+    pub fn open(
+        &self,
+        repository: &Repository,
+        credentials: Credentials,
+        purpose: Purpose,
+    ) -> Result<Session, RegistryError> {
+        let ways = self.ways(&repository.registry, &purpose)?;
+        Ok(Session::new(ways, repository.clone(), credentials, purpose))
+    }
+
+    fn ways(&self, registry: &str, purpose: &Purpose) -> Result<Vec<Way>, RegistryError> {
+        let mut ways = Vec::new();
+        if registry != HUB.0 {
+            self.add_ways(&mut ways, "https", registry, false)?;
+            return Ok(ways);
+        }
+        for base in self.inner.options.mirrors.iter().filter(|_| purpose.reads()) {
+            let base = base.trim_end_matches('/');
+            let (scheme, host) = base.split_once("://").unwrap_or(("https", base));
+            self.add_ways(&mut ways, scheme, host, true)?;
+        }
+        let transport = self.transport(registry, false)?;
+        let base = if *purpose == Purpose::Search { HUB_INDEX } else { HUB.1 };
+        ways.push(Way { base: base.to_owned(), transport, mirror: false, by_address: false });
+        Ok(ways)
+    }
+
+    /// A host that is not listed as insecure is tried with verified TLS first.
+    fn add_ways(
+        &self,
+        ways: &mut Vec<Way>,
+        scheme: &str,
+        host: &str,
+        mirror: bool,
+    ) -> Result<(), RegistryError> {
+        let options = &self.inner.options;
+        let listed = options.is_insecure(host);
+        let mut add = |scheme: &str, insecure: bool| -> Result<(), RegistryError> {
+            let (base, transport) = (format!("{scheme}://{host}"), self.transport(host, insecure)?);
+            ways.push(Way { base, transport, mirror, by_address: insecure && !listed });
+            Ok(())
+        };
+        if !listed {
+            add(scheme, false)?;
+        }
+        if listed || scheme == "https" && options.networks().next().is_some() {
+            add(scheme, true)?;
+            if !mirror {
+                add("http", true)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// One that was kept, unless its certificates are others by now.
+    fn transport(&self, host: &str, insecure: bool) -> Result<Transport, RegistryError> {
+        let directory = self.inner.options.certificates.join(host);
+        let files = std::fs::read_dir(&directory).into_iter().flatten().flatten();
+        let changed = |path| std::fs::metadata(path).and_then(|found| found.modified()).ok();
+        let paths = std::iter::once(directory).chain(files.map(|file| file.path()));
+        let certificates: Vec<SystemTime> = paths.filter_map(changed).collect();
+        let mut known = self.inner.known.lock().unwrap_or_else(PoisonError::into_inner);
+        let before = known.iter().position(|one| one.host == host && one.insecure == insecure);
+        let before = before.map(|place| known.remove(place));
+        let transport = match before.filter(|before| before.certificates == certificates) {
+            Some(before) => before.transport,
+            None => self.make_transport(host, insecure, !certificates.is_empty())?,
+        };
+        if known.len() >= KNOWN_MAX {
+            known.remove(0);
+        }
+        let host = host.to_owned();
+        known.push(Known { host, insecure, certificates, transport: transport.clone() });
+        Ok(transport)
+    }
+
+    /// `certified`: the operator has certificates for it.
+    fn make_transport(
+        &self,
+        host: &str,
+        insecure: bool,
+        certified: bool,
+    ) -> Result<Transport, RegistryError> {
+        let options = &self.inner.options;
+        let trust = if insecure { Trust::Anybody } else { Trust::Authorities };
+        let tls = trust.config(&options.certificates.join(host))?;
+        let name = options::without_port(host.split('/').next().unwrap_or_default());
+        let client = |lookup: Lookup| -> Result<Client, RegistryError> {
+            let mut builder = Client::builder()
+                .use_preconfigured_tls(tls.clone())
+                .connect_timeout(CONNECT_TIMEOUT)
+                .redirect(Policy::none())
+                .dns_resolver(Arc::new(lookup))
+                .user_agent(concat!("berth/", env!("CARGO_PKG_VERSION")));
+            if berth_node_base::address::is_near(name) {
+                // No proxy leads to this host's own loopback.
+                builder = builder.no_proxy();
+            } else if let Some(proxy) = &options.proxy {
+                // Without one of its own, the node's environment says which proxy is used.
+                let except = NoProxy::from_string(&options.no_proxy.join(","));
+                let proxy = Proxy::all(proxy).map_err(RegistryError::setup)?;
+                builder = builder.proxy(proxy.no_proxy(except));
+            }
+            builder.build().map_err(RegistryError::setup)
+        };
+        let mut known = options.proxies();
+        if options.is_insecure(host) || certified || options.is_mirror(host) {
+            // `outward::check` treats `localhost` as it treats a loopback address.
+            known.extend([name, "localhost"].map(str::to_owned));
+        }
+        let https = client(Lookup { known: known.clone(), confined: None })?;
+        known.extend(options.insecure.iter().map(|entry| options::without_port(entry).to_owned()));
+        let http = client(Lookup { known, confined: Some(options.clone()) })?;
+        Ok(Transport { https, http, options: options.clone() })
+    }
+}

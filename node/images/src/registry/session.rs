@@ -1,0 +1,376 @@
+//! Questions to one repository: the way that answers is kept, and so is what was shown to get in.
+
+use super::outward::Access;
+use super::patience::{self, Sending};
+use super::token::{self, Applicant};
+use super::{DOCUMENT_MAX, RegistryError, Way, retry};
+use berth_model::image::registry::{Credentials, FoundRepository, Repository};
+use reqwest::header::{AUTHORIZATION, CONTENT_TYPE, HeaderValue, LINK};
+use reqwest::{Client, Method, RequestBuilder, Response, StatusCode, Url};
+use serde::Deserialize;
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Mutex, PoisonError};
+
+/// Tags that one repository may list.
+const TAGS_MAX: usize = 10_000;
+
+/// Makes a request for a way, by its client and base.
+type Make<'a> = &'a (dyn Fn(&Client, &str) -> RequestBuilder + Send + Sync);
+
+/// What a session may do.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Purpose {
+    Pull,
+    /// Also reads from these other repositories of the registry.
+    Push {
+        related: Vec<String>,
+    },
+    /// Only show the credentials.
+    Login,
+    /// Of the whole registry.
+    Search,
+}
+
+impl Purpose {
+    pub fn reads(&self) -> bool {
+        *self == Purpose::Pull
+    }
+
+    fn scopes(&self, path: &str) -> Vec<String> {
+        match self {
+            Purpose::Pull => vec![format!("repository:{path}:pull")],
+            Purpose::Push { related } => {
+                let read = related.iter().map(|other| format!("repository:{other}:pull"));
+                std::iter::once(format!("repository:{path}:pull,push")).chain(read).collect()
+            }
+            Purpose::Login => Vec::new(),
+            Purpose::Search => vec!["registry:catalog:search".to_owned()],
+        }
+    }
+}
+
+pub struct Session {
+    ways: Vec<Way>,
+    /// The first that is still worth asking.
+    chosen: AtomicUsize,
+    repository: Repository,
+    credentials: Credentials,
+    scopes: Vec<String>,
+    /// What was shown last, by way.
+    shown: Mutex<BTreeMap<String, HeaderValue>>,
+}
+
+impl Session {
+    pub(super) fn new(
+        ways: Vec<Way>,
+        repository: Repository,
+        credentials: Credentials,
+        purpose: Purpose,
+    ) -> Session {
+        let scopes = purpose.scopes(&repository.path);
+        let (chosen, shown) = (AtomicUsize::new(0), Mutex::default());
+        Session { ways, chosen, repository, credentials, scopes, shown }
+    }
+
+    /// Whether the registry is there and takes the credentials.
+    pub async fn enter(&self) -> Result<(), RegistryError> {
+        self.ask(&|client, base| client.get(format!("{base}/v2/"))).await.map(drop)
+    }
+
+    /// Every tag of the repository, in the registry's order.
+    pub async fn tags(&self) -> Result<Vec<String>, RegistryError> {
+        let (mut tags, mut pages) = (Vec::new(), 0);
+        let mut next = Some(format!("/v2/{}/tags/list", self.repository.path));
+        while let Some(path) = next.take() {
+            let response = self.ask(&|client, base| client.get(format!("{base}{path}"))).await?;
+            next = next_page(&response);
+            tags.extend(tags_of(&read(response, 4 << 20).await?)?);
+            pages += 1;
+            // Pages may be empty, without an end.
+            if tags.len().max(pages) > TAGS_MAX {
+                let reason = format!("it lists more than {TAGS_MAX} tags; name the one wanted");
+                return Err(RegistryError::Answer(reason));
+            }
+        }
+        Ok(tags)
+    }
+
+    /// Repositories that fit `term`. Only the first version of the protocol has a search, which Docker Hub
+    /// and some others still serve.
+    pub async fn search(
+        &self,
+        term: &str,
+        limit: u32,
+    ) -> Result<Vec<FoundRepository>, RegistryError> {
+        let (most, who) = (limit.to_string(), &self.credentials);
+        // Where everybody may search, nobody is asked for a name; it may find more all the same.
+        let is_named = !who.username.is_empty() && who.identity_token.is_empty();
+        let make = |client: &Client, base: &str| {
+            let query = [("q", term), ("n", most.as_str())];
+            let request = client.get(format!("{base}/v1/search")).query(&query);
+            if is_named { token::basic(request, who) } else { request }
+        };
+        let response = self.ask(&make).await.map_err(|error| {
+            let RegistryError::Refused { status, .. } = error else { return error };
+            let code = format!("{} cannot be searched", self.repository.registry);
+            let message = format!("Unexpected status code {status}");
+            RegistryError::Refused { status, code, message }
+        })?;
+        let mut found = found_in(&read(response, 1 << 20).await?)?;
+        // Some registries send more.
+        found.truncate(limit as usize);
+        Ok(found)
+    }
+
+    /// `manifests` or `blobs`, of this repository.
+    pub(super) async fn object(
+        &self,
+        method: Method,
+        kind: &str,
+        name: &str,
+        finish: impl Fn(RequestBuilder) -> RequestBuilder + Send + Sync,
+    ) -> Result<Response, RegistryError> {
+        let path = self.path(kind, name);
+        self.ask(&|client, base| finish(client.request(method.clone(), format!("{base}{path}"))))
+            .await
+    }
+
+    pub(super) fn has_mirror(&self) -> bool {
+        self.ways.iter().any(|way| way.mirror)
+    }
+
+    pub(super) fn path(&self, kind: &str, name: &str) -> String {
+        format!("/v2/{}/{kind}/{name}", self.repository.path)
+    }
+
+    /// Refuses an upload address that the registry may not name.
+    pub(super) async fn check_upload(&self, from: &Url, to: &Url) -> Result<(), RegistryError> {
+        let way = &self.ways[self.chosen.load(Ordering::Relaxed)];
+        way.transport.check(from, to, Access::Submit).await
+    }
+
+    /// [`Self::send`], repeated while the registry or its token service is busy.
+    pub(super) async fn ask(&self, make: Make<'_>) -> Result<Response, RegistryError> {
+        let mut retries = 0;
+        loop {
+            let error = match self.send(make, None).await {
+                Ok(response) => return Ok(response),
+                Err(error) => error,
+            };
+            let Some(delay) = retry::delay(&error, retries) else { return Err(error) };
+            tracing::info!(registry = self.repository.registry, %error, ?delay, "registry is busy");
+            tokio::time::sleep(delay).await;
+            retries += 1;
+        }
+    }
+
+    /// Asks one way after the other until one does what is asked for. `sending` is for a body that
+    /// takes long.
+    pub(super) async fn send(
+        &self,
+        make: Make<'_>,
+        sending: Option<&Sending>,
+    ) -> Result<Response, RegistryError> {
+        let first = self.chosen.load(Ordering::Relaxed);
+        let mut trouble = RegistryError::Answer("there is no way to it".into());
+        for (number, way) in self.ways.iter().enumerate().skip(first) {
+            if number != first && !way.is_allowed().await {
+                continue;
+            }
+            match self.send_to(way, make, sending).await {
+                Ok(response) if response.status().is_success() => {
+                    self.chosen.store(number, Ordering::Relaxed);
+                    return Ok(response);
+                }
+                Ok(response) => trouble = RegistryError::of(response).await,
+                Err(error) => trouble = error,
+            }
+            // A registry that answers has the last word; a mirror has not.
+            if !way.mirror && !matches!(trouble, RegistryError::Unreachable(_)) {
+                break;
+            }
+        }
+        Err(trouble)
+    }
+
+    async fn send_to(
+        &self,
+        way: &Way,
+        make: Make<'_>,
+        sending: Option<&Sending>,
+    ) -> Result<Response, RegistryError> {
+        let shown =
+            self.shown.lock().unwrap_or_else(PoisonError::into_inner).get(&way.base).cloned();
+        let ask = async |shown: Option<HeaderValue>| {
+            let build = || {
+                let mut request = make(&way.transport.https, &way.base).build()?;
+                // What a registry keeps elsewhere, it lets in by the address alone.
+                if let Some(shown) = shown.as_ref().filter(|_| way.is_at(request.url())) {
+                    request.headers_mut().insert(AUTHORIZATION, shown.clone());
+                }
+                Ok(request)
+            };
+            way.transport.execute(build, sending).await
+        };
+        let response = ask(shown.clone()).await?;
+        if response.status() != StatusCode::UNAUTHORIZED || !way.is_at(response.url()) {
+            return Ok(response);
+        }
+        let answer = self.authorize(way, &response).await?;
+        if shown.as_ref() == Some(&answer) {
+            return Ok(response);
+        }
+        self.shown
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .insert(way.base.clone(), answer.clone());
+        ask(Some(answer)).await
+    }
+
+    async fn authorize(
+        &self,
+        way: &Way,
+        response: &Response,
+    ) -> Result<HeaderValue, RegistryError> {
+        if !self.credentials.registry_token.is_empty() && !way.mirror {
+            return token::secret(format!("Bearer {}", self.credentials.registry_token));
+        }
+        let applicant = Applicant {
+            credentials: Some(&self.credentials).filter(|_| !way.mirror),
+            scopes: &self.scopes,
+            registry: response.url(),
+        };
+        match token::authorize(&way.transport, response.headers(), &applicant).await {
+            // Some token services refuse all scopes if one is denied. Those after the first only
+            // serve cross-repository mounts.
+            Err(error) if error.is_rejection() && self.scopes.len() > 1 => {
+                let applicant = Applicant { scopes: &self.scopes[..1], ..applicant };
+                token::authorize(&way.transport, response.headers(), &applicant).await
+            }
+            outcome => outcome,
+        }
+    }
+}
+
+/// Of one page.
+fn tags_of(page: &[u8]) -> Result<Vec<String>, RegistryError> {
+    #[derive(Deserialize)]
+    struct Page {
+        tags: Option<Vec<String>>,
+    }
+    let page: Page = serde_json::from_slice(page)
+        .map_err(|error| RegistryError::Answer(format!("its list of tags: {error}")))?;
+    Ok(page.tags.unwrap_or_default())
+}
+
+/// In the answer to a search.
+fn found_in(answer: &[u8]) -> Result<Vec<FoundRepository>, RegistryError> {
+    #[derive(Deserialize)]
+    struct Answer {
+        results: Option<Vec<Entry>>,
+    }
+    #[derive(Deserialize)]
+    struct Entry {
+        name: String,
+        description: Option<String>,
+        star_count: Option<u64>,
+        is_official: Option<bool>,
+    }
+    let answer: Answer = serde_json::from_slice(answer)
+        .map_err(|error| RegistryError::Answer(format!("what it found: {error}")))?;
+    let found = answer.results.unwrap_or_default().into_iter().map(|entry| FoundRepository {
+        name: entry.name,
+        description: entry.description.unwrap_or_default(),
+        stars: entry.star_count.unwrap_or_default(),
+        official: entry.is_official.unwrap_or_default(),
+    });
+    Ok(found.collect())
+}
+
+/// The path of the next page, where the registry names one.
+fn next_page(response: &Response) -> Option<String> {
+    let link = response.headers().get(LINK)?.to_str().ok()?;
+    let (target, rest) = link.split_once('<')?.1.split_once('>')?;
+    if !rest.contains("next") {
+        return None;
+    }
+    // What has no host has a path without a slash, which would make another host of the registry's.
+    let url = response.url().join(target).ok().filter(Url::has_host)?;
+    let query = url.query().map(|query| format!("?{query}")).unwrap_or_default();
+    Some(format!("{}{query}", url.path()))
+}
+
+/// The media type and body of a manifest or config. A connection that breaks during the body gets
+/// one more attempt.
+pub(super) async fn read_document<F>(
+    get: impl Fn() -> F,
+) -> Result<(String, Vec<u8>), RegistryError>
+where
+    F: Future<Output = Result<Response, RegistryError>>,
+{
+    let mut retried = false;
+    loop {
+        let response = get().await?;
+        let said = response.headers().get(CONTENT_TYPE).and_then(|value| value.to_str().ok());
+        let media_type = said.unwrap_or_default().split(';').next().unwrap_or_default().to_owned();
+        match read(response, DOCUMENT_MAX).await {
+            Err(RegistryError::Unreachable(_)) if !retried => retried = true,
+            body => return Ok((media_type, body?)),
+        }
+    }
+}
+
+/// The whole body, up to `limit` bytes.
+pub(super) async fn read(mut response: Response, limit: usize) -> Result<Vec<u8>, RegistryError> {
+    let mut body = Vec::new();
+    while let Some(piece) = patience::chunk(&mut response).await? {
+        if body.len() + piece.len() > limit {
+            return Err(RegistryError::Answer(format!("more than {limit} bytes")));
+        }
+        body.extend_from_slice(&piece);
+    }
+    Ok(body)
+}
+
+#[cfg(test)]
+mod parsers {
+    use super::*;
+    use berth_fuzz::Fuzz;
+
+    #[test]
+    fn pages_of_tags() {
+        Fuzz::new([br#"{"name": "library/busybox", "tags": ["latest", "1.36"]}"#.to_vec()])
+            .with_words(&["null", "[[[[", "{\"\":", "\"\","])
+            .run(tags_of);
+    }
+
+    #[test]
+    fn answers_to_a_search() {
+        let answer = r#"{"num_results": 1, "results": [{"name": "busybox", "description": null,
+            "star_count": 3000, "is_official": true, "is_automated": false}]}"#;
+        Fuzz::new([answer.into()])
+            .with_words(&["null", "-1", "[[[[", "{\"\":", "{\"name\":\"\"},"])
+            .run(found_in);
+    }
+
+    #[test]
+    fn addresses_of_the_next_page() {
+        let seeds = [
+            "</v2/busybox/tags/list?last=a&n=100>; rel=\"next\"",
+            "<https://registry.example/v2/busybox/tags/list?last=b>; rel=next",
+        ];
+        let words = ["<", ">", "//", ":", "@", "?", "#", "..", "data:", "\\", "[::1]", "%00"];
+        let seeds = seeds.map(|seed| seed.as_bytes().to_vec());
+        Fuzz::new(seeds).with_words(&words).run(|input| -> Result<(), String> {
+            let link = HeaderValue::from_bytes(input).map_err(|error| error.to_string())?;
+            let mut response = hyper::Response::new("");
+            response.headers_mut().insert(LINK, link);
+            let path = next_page(&response.into()).ok_or("no next page")?;
+            let next = Url::parse(&format!("https://registry.example{path}"));
+            let host = next.as_ref().ok().and_then(Url::host_str);
+            assert_eq!(host, Some("registry.example"), "{path}");
+            Ok(())
+        });
+    }
+}

@@ -1,0 +1,187 @@
+//! What to show a registry that asks who is there: a token from where it points, or name and password.
+
+use super::RegistryError;
+use super::outward::Access;
+use super::transport::Transport;
+use berth_model::image::registry::Credentials;
+use http_auth::ChallengeRef;
+use reqwest::header::{AUTHORIZATION, HeaderMap, HeaderValue, WWW_AUTHENTICATE};
+use reqwest::{Client, RequestBuilder, Url};
+use serde::Deserialize;
+
+/// Who asks, and for what.
+pub struct Applicant<'a> {
+    /// None for a mirror: it is another's machine.
+    pub credentials: Option<&'a Credentials>,
+    /// `repository:library/busybox:pull`.
+    pub scopes: &'a [String],
+    /// What was asked, and wants to know.
+    pub registry: &'a Url,
+}
+
+/// Answers a challenge with the value of an `Authorization`.
+pub async fn authorize(
+    transport: &Transport,
+    headers: &HeaderMap,
+    applicant: &Applicant<'_>,
+) -> Result<HeaderValue, RegistryError> {
+    let request = match wanted(&transport.https, headers, applicant)? {
+        Wanted::Password(shown) => return Ok(shown),
+        Wanted::Token(request) => request.build().map_err(RegistryError::unreachable)?,
+    };
+    transport.check(applicant.registry, request.url(), Access::Submit).await?;
+    let build = || Ok(request.try_clone().expect("a token request streams no body"));
+    let response = transport.execute(build, None).await?;
+    if !response.status().is_success() {
+        return Err(RegistryError::of(response).await);
+    }
+    token_of(&super::session::read(response, 1 << 20).await?)
+}
+
+/// What a registry wants to be shown.
+enum Wanted {
+    /// Name and password, as they are written in the header.
+    Password(HeaderValue),
+    /// What this request is answered with.
+    Token(Box<RequestBuilder>),
+}
+
+fn wanted(
+    client: &Client,
+    headers: &HeaderMap,
+    applicant: &Applicant<'_>,
+) -> Result<Wanted, RegistryError> {
+    let texts: Vec<&str> =
+        headers.get_all(WWW_AUTHENTICATE).iter().filter_map(|value| value.to_str().ok()).collect();
+    let challenges: Vec<ChallengeRef<'_>> =
+        texts.iter().filter_map(|text| http_auth::parse_challenges(text).ok()).flatten().collect();
+    let of = |scheme: &str| challenges.iter().find(|one| one.scheme.eq_ignore_ascii_case(scheme));
+    if let Some(bearer) = of("bearer") {
+        let request = token_request(client, bearer, applicant)?;
+        return Ok(Wanted::Token(Box::new(request)));
+    }
+    if of("basic").is_none() {
+        return Err(RegistryError::Answer("it asks for no kind of credentials known here".into()));
+    }
+    let named = applicant.credentials.filter(|credentials| !credentials.username.is_empty());
+    let credentials = named.ok_or(RegistryError::NoCredentials)?;
+    // The HTTP client knows how to write it.
+    let request = client.get("http://localhost/");
+    let request = basic(request, credentials).build().map_err(RegistryError::setup)?;
+    let shown = request.headers().get(AUTHORIZATION).cloned();
+    shown.map(Wanted::Password).ok_or(RegistryError::NoCredentials)
+}
+
+/// A header that shows in no debug output.
+pub fn secret(text: String) -> Result<HeaderValue, RegistryError> {
+    let mut value = HeaderValue::try_from(text)
+        .map_err(|_| RegistryError::Answer("its token is no text for a header".into()))?;
+    value.set_sensitive(true);
+    Ok(value)
+}
+
+pub fn basic(request: RequestBuilder, credentials: &Credentials) -> RequestBuilder {
+    request.basic_auth(&credentials.username, Some(&credentials.password))
+}
+
+fn token_request(
+    client: &Client,
+    challenge: &ChallengeRef<'_>,
+    applicant: &Applicant<'_>,
+) -> Result<RequestBuilder, RegistryError> {
+    let parameter = |name: &str| {
+        let found = challenge.params.iter().find(|(key, _)| key.eq_ignore_ascii_case(name));
+        found.map(|(_, value)| value.to_unescaped()).unwrap_or_default()
+    };
+    let realm = parameter("realm");
+    let realm = Url::parse(&realm).map_err(|_| {
+        RegistryError::Answer(format!("it gives out tokens at `{realm}`, which is no address"))
+    })?;
+    let service = parameter("service");
+    let scopes = applicant.scopes;
+    Ok(match applicant.credentials {
+        Some(credentials) if !credentials.identity_token.is_empty() => {
+            let scope = scopes.join(" ");
+            client.post(realm).form(&[
+                ("grant_type", "refresh_token"),
+                ("refresh_token", &credentials.identity_token),
+                ("client_id", "berth"),
+                ("service", &service),
+                ("scope", &scope),
+            ])
+        }
+        credentials => {
+            let mut query = vec![("service", service.as_str())];
+            query.extend(scopes.iter().map(|scope| ("scope", scope.as_str())));
+            let named = credentials.filter(|credentials| !credentials.username.is_empty());
+            let account = named.map(|credentials| ("account", credentials.username.as_str()));
+            query.extend(account);
+            let request = client.get(realm).query(&query);
+            match named {
+                Some(credentials) => basic(request, credentials),
+                None => request,
+            }
+        }
+    })
+}
+
+/// From the answer of a token service.
+fn token_of(answer: &[u8]) -> Result<HeaderValue, RegistryError> {
+    #[derive(Deserialize)]
+    struct Answer {
+        token: Option<String>,
+        access_token: Option<String>,
+    }
+    let answer: Answer = serde_json::from_slice(answer)
+        .map_err(|error| RegistryError::Answer(format!("its token service: {error}")))?;
+    let token = answer.token.filter(|token| !token.is_empty()).or(answer.access_token);
+    let token =
+        token.ok_or_else(|| RegistryError::Answer("its token service gave no token".into()))?;
+    secret(format!("Bearer {token}"))
+}
+
+#[cfg(test)]
+mod parsers {
+    use super::super::{Registries, RegistryOptions};
+    use super::*;
+    use berth_fuzz::Fuzz;
+
+    #[test]
+    fn challenges() {
+        let registries = Registries::new(RegistryOptions::default());
+        let client = registries.transport("registry.example", true).unwrap().https;
+        let scopes = ["repository:library/busybox:pull".to_owned()];
+        let (username, password) = ("ann".to_owned(), "secret".to_owned());
+        let named = Credentials { username, password, ..Credentials::default() };
+        let renewed = Credentials { identity_token: "token".to_owned(), ..named.clone() };
+        let seeds = [
+            "Bearer realm=\"https://auth.example/token?a=b\",service=\"registry.example\"",
+            "Basic realm=\"a \\\"registry\\\"\"",
+            "Negotiate, bearer Realm=\"http://registry.example:5000/a\", error=insufficient_scope",
+        ];
+        let words = ["realm=", "\"", "\\", ",", " ", "basic ", "://", "https://", "[::", "@"];
+        let seeds = seeds.map(|seed| seed.as_bytes().to_vec());
+        let registry = Url::parse("http://registry.example:5000/v2/").unwrap();
+        Fuzz::new(seeds).with_words(&words).run(|input| -> Result<(), RegistryError> {
+            let value = HeaderValue::from_bytes(input)
+                .map_err(|_| RegistryError::Answer("no text for a header".into()))?;
+            let headers = HeaderMap::from_iter([(WWW_AUTHENTICATE, value)]);
+            for credentials in [&named, &renewed] {
+                let credentials = Some(credentials);
+                let applicant = Applicant { credentials, scopes: &scopes, registry: &registry };
+                if let Wanted::Token(request) = wanted(&client, &headers, &applicant)? {
+                    request.build().map_err(RegistryError::unreachable)?;
+                }
+            }
+            Ok(())
+        });
+    }
+
+    #[test]
+    fn answers_of_token_services() {
+        let seeds = [r#"{"token": "a.b.c", "expires_in": 300}"#, r#"{"access_token": "a"}"#];
+        Fuzz::new(seeds.map(|seed| seed.as_bytes().to_vec()))
+            .with_words(&["null", "\\n", "\\u0000", "[[[[", "{\"\":"])
+            .run(token_of);
+    }
+}

@@ -1,0 +1,220 @@
+//! Images as one archive, as `docker save` of Docker Engine 28 writes it: an OCI layout that also has
+//! the older `manifest.json`, so that both kinds of `docker load` read it.
+//!
+//! Promises: loading it gives the same ids; a layer that several images have is in it once.
+
+use super::layers::StoredLayer;
+use super::{LoadError, base_disk, config};
+use berth_model::{BlobDigest, ImageId, LayerId};
+use berth_node_datastore::Datastore;
+use berth_tar::{TarEntry, TarKind, TarWriter};
+use serde_json::{Value, json};
+use sha2::{Digest as _, Sha256};
+use std::collections::BTreeMap;
+use std::io::{self, Read, Write};
+use std::sync::Arc;
+use tokio::sync::mpsc;
+
+const PIECE: usize = 128 << 10;
+const LAYER: &str = "application/vnd.oci.image.layer.v1.tar";
+const CONFIG: &str = "application/vnd.oci.image.config.v1+json";
+const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
+
+/// How layers are in the archive.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Form {
+    /// As `docker save` has them.
+    Unpacked,
+    /// As they came here, so that they can be pushed from elsewhere to the bit.
+    Stored,
+}
+
+/// An image that is to be saved, and where it is.
+pub struct Source {
+    pub datastore: Arc<Datastore>,
+    pub image: ImageId,
+    pub tags: Vec<String>,
+}
+
+enum Blob {
+    Document(Vec<u8>),
+    Layer(StoredLayer, Form),
+}
+
+impl Blob {
+    fn layer(&self) -> Option<StoredLayer> {
+        match self {
+            Blob::Layer(layer, _) => Some(layer.clone()),
+            Blob::Document(_) => None,
+        }
+    }
+}
+
+/// All that the archive will hold; nothing is written yet.
+pub struct Saving {
+    blobs: BTreeMap<String, Blob>,
+    files: BTreeMap<&'static str, Value>,
+}
+
+impl Saving {
+    /// Looks at everything that is needed, so that what is missing is said before the first byte.
+    /// Blocks.
+    pub fn prepare(sources: Vec<Source>, form: Form) -> Result<Saving, LoadError> {
+        let mut blobs = BTreeMap::new();
+        let (mut index, mut manifest) = (Vec::new(), Vec::new());
+        let mut repositories: BTreeMap<String, BTreeMap<String, String>> = BTreeMap::new();
+        for Source { datastore, image, tags } in sources {
+            let document =
+                base_disk::document(&datastore, image).map_err(|source| LoadError::Io {
+                    what: format!("read the config of image {}", image.short()),
+                    source,
+                })?;
+            let described = config::describe(document)?;
+            let (mut layers, mut names) = (Vec::new(), Vec::new());
+            for id in &described.layers {
+                let layer = StoredLayer::find(&datastore, *id);
+                let layer = layer.ok_or_else(|| LoadError::LayerGone(id.short()))?;
+                let (digest, size) = match form {
+                    Form::Unpacked => (tagged(id), layer.record.size.0),
+                    Form::Stored => (layer.record.digest.to_string(), layer.record.blob_size),
+                };
+                let name = digest.trim_start_matches("sha256:").to_owned();
+                layers.push(json!({"mediaType": LAYER, "digest": digest, "size": size}));
+                blobs.insert(name.clone(), Blob::Layer(layer, form));
+                names.push(format!("blobs/sha256/{name}"));
+            }
+            let document = described.document.into_bytes();
+            let config = json!({
+                "mediaType": CONFIG, "digest": format!("sha256:{image}"), "size": document.len(),
+            });
+            blobs.insert(image.to_string(), Blob::Document(document));
+            let oci = json!({
+                "schemaVersion": 2, "mediaType": MANIFEST, "config": config, "layers": layers,
+            });
+            let oci = oci.to_string().into_bytes();
+            let digest = BlobDigest::from_bytes(Sha256::digest(&oci).into());
+            let entry = json!({"mediaType": MANIFEST, "digest": digest, "size": oci.len()});
+            blobs.insert(digest.to_string().replace("sha256:", ""), Blob::Document(oci));
+            index.extend(index_entries(entry, &tags));
+            if let Some(top) = described.layers.last() {
+                for (name, tag) in tags.iter().filter_map(|full| full.rsplit_once(':')) {
+                    let known = repositories.entry(name.to_owned()).or_default();
+                    known.insert(tag.to_owned(), top.to_string());
+                }
+            }
+            manifest.push(json!({
+                "Config": format!("blobs/sha256/{image}"),
+                "RepoTags": if tags.is_empty() { Value::Null } else { json!(tags) },
+                "Layers": names,
+            }));
+        }
+        let mut files = BTreeMap::from([
+            ("index.json", json!({"schemaVersion": 2, "manifests": index})),
+            ("manifest.json", json!(manifest)),
+            ("oci-layout", json!({"imageLayoutVersion": "1.0.0"})),
+        ]);
+        if !repositories.is_empty() {
+            files.insert("repositories", json!(repositories));
+        }
+        Ok(Saving { blobs, files })
+    }
+
+    /// Writes it all. Blocks for as long as the other end does.
+    pub fn write(self, sink: mpsc::Sender<Vec<u8>>) -> Result<(), LoadError> {
+        let sink = Pieces { sink, held: Vec::with_capacity(PIECE) };
+        self.write_tar(sink)
+            .map_err(|source| LoadError::Io { what: "write the archive".into(), source })
+    }
+
+    fn write_tar(self, sink: impl Write) -> io::Result<()> {
+        let mut writer = TarWriter::new(sink);
+        for directory in ["blobs/", "blobs/sha256/"] {
+            writer.append(&member(directory, TarKind::Directory), io::empty(), 0)?;
+        }
+        let layers: Vec<StoredLayer> = self.blobs.values().filter_map(Blob::layer).collect();
+        for (name, blob) in self.blobs {
+            // A client may take them slowly.
+            layers.iter().for_each(StoredLayer::keep);
+            let entry = member(&format!("blobs/sha256/{name}"), TarKind::File);
+            match blob {
+                Blob::Document(bytes) => {
+                    writer.append(&entry, bytes.as_slice(), bytes.len() as u64)?;
+                }
+                Blob::Layer(layer, Form::Unpacked) => {
+                    let size = layer.record.size.0;
+                    writer.append(&entry, layer.open()?.take(size), size)?;
+                }
+                Blob::Layer(layer, Form::Stored) => {
+                    writer.append(&entry, layer.open_blob()?, layer.record.blob_size)?;
+                }
+            }
+        }
+        for (name, content) in self.files {
+            let bytes = content.to_string().into_bytes();
+            writer.append(&member(name, TarKind::File), bytes.as_slice(), bytes.len() as u64)?;
+        }
+        writer.finish().map(drop)
+    }
+}
+
+fn tagged(id: &LayerId) -> String {
+    format!("sha256:{id}")
+}
+
+/// One for each name of the image.
+fn index_entries(entry: Value, tags: &[String]) -> Vec<Value> {
+    if tags.is_empty() {
+        return vec![entry];
+    }
+    let named = |full: &String| {
+        let mut entry = entry.clone();
+        let tag = full.rsplit_once(':').map_or("latest", |(_, tag)| tag);
+        entry["annotations"] = json!({
+            "io.containerd.image.name": canonical(full),
+            "org.opencontainers.image.ref.name": tag,
+        });
+        entry
+    };
+    tags.iter().map(named).collect()
+}
+
+/// With the registry and library that Docker leaves out.
+fn canonical(reference: &str) -> String {
+    match reference.split_once('/') {
+        None => format!("docker.io/library/{reference}"),
+        Some((first, _)) if first.contains(['.', ':']) || first == "localhost" => {
+            reference.to_owned()
+        }
+        Some(_) => format!("docker.io/{reference}"),
+    }
+}
+
+fn member(path: &str, kind: TarKind) -> TarEntry {
+    // The same image is the same archive.
+    TarEntry { mtime: 0, ..berth_tar::entry(path, kind) }
+}
+
+/// Hands on what is written, piece by piece.
+struct Pieces {
+    sink: mpsc::Sender<Vec<u8>>,
+    held: Vec<u8>,
+}
+
+impl Write for Pieces {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let count = bytes.len().min(PIECE - self.held.len());
+        self.held.extend_from_slice(&bytes[..count]);
+        if self.held.len() == PIECE {
+            self.flush()?;
+        }
+        Ok(count)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        if self.held.is_empty() {
+            return Ok(());
+        }
+        let piece = std::mem::replace(&mut self.held, Vec::with_capacity(PIECE));
+        self.sink.blocking_send(piece).map_err(|_| io::ErrorKind::BrokenPipe.into())
+    }
+}

@@ -1,0 +1,91 @@
+//! What is needed of an archive but is no layer: kept in a file without a name on the datastore.
+//!
+//! Promises: the file is gone with the process, however that ends; sections may be read by many at once.
+//! Blocks on the disk.
+
+use crate::LoadError;
+use berth_node_base::files::is_full;
+use berth_node_datastore::Datastore;
+use berth_node_squashfs::StoreError;
+use std::fs::{File, OpenOptions};
+use std::io::{self, Read, Write as _};
+use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
+use std::path::Path;
+use std::sync::Arc;
+
+const PIECE: usize = 64 << 10;
+
+pub struct Spool {
+    file: Arc<File>,
+    length: u64,
+}
+
+impl Spool {
+    pub fn create(datastore: &Datastore) -> Result<Spool, LoadError> {
+        let file = nameless(&datastore.spool()).map_err(|error| trouble(datastore, error))?;
+        Ok(Spool { file: Arc::new(file), length: 0 })
+    }
+
+    /// All that `from` gives.
+    pub fn keep(&mut self, mut from: impl Read) -> Result<Section, StoreError> {
+        let start = self.length;
+        let mut piece = vec![0; PIECE];
+        loop {
+            let count = from.read(&mut piece).map_err(StoreError::Read)?;
+            if count == 0 {
+                let file = self.file.clone();
+                return Ok(Section { file, position: start, end: self.length });
+            }
+            (&*self.file).write_all(&piece[..count]).map_err(StoreError::Write)?;
+            self.length += count as u64;
+        }
+    }
+}
+
+pub(super) fn trouble(datastore: &Datastore, error: io::Error) -> LoadError {
+    let name = &datastore.name;
+    if is_full(&error) {
+        // The next collection will make some, though less may be free than it looks at.
+        super::collect::want_room(datastore);
+        LoadError::DatastoreFull { datastore: name.clone() }
+    } else {
+        LoadError::Io { what: format!("write to datastore `{name}`"), source: error }
+    }
+}
+
+/// A file that is gone with whoever holds it.
+pub(super) fn nameless(directory: &Path) -> io::Result<File> {
+    let path = directory.join(format!("archive-{}", berth_node_base::randomness::word()));
+    let file =
+        OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(&path)?;
+    std::fs::remove_file(&path)?;
+    Ok(file)
+}
+
+/// A part of a file, read from its start; clones start where the original stands.
+#[derive(Clone)]
+pub struct Section {
+    file: Arc<File>,
+    position: u64,
+    end: u64,
+}
+
+impl Section {
+    /// The first `length` bytes of a file.
+    pub fn of(file: Arc<File>, length: u64) -> Section {
+        Section { file, position: 0, end: length }
+    }
+
+    pub fn len(&self) -> u64 {
+        self.end - self.position
+    }
+}
+
+impl Read for Section {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let most = usize::try_from(self.len()).unwrap_or(usize::MAX).min(buffer.len());
+        let count = self.file.read_at(&mut buffer[..most], self.position)?;
+        self.position += count as u64;
+        Ok(count)
+    }
+}

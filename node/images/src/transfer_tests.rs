@@ -1,0 +1,397 @@
+//! Images over a registry and back, saved and loaded again, made of a layer, and collected.
+
+use super::layers::StoredLayer;
+use super::tests::{Store, store};
+use super::*;
+use crate::registry::testing::{Played, credentials};
+use crate::testing::{config_of, docker, docker_with, file, gzip, tar_of};
+use berth_model::image::registry::{LayerStep, PullOrder, PushOrder, Wanted};
+use berth_model::stream::ImageRecipe;
+use berth_model::{BlobDigest, ImageId};
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::process::Command;
+use std::time::Duration;
+
+impl Store {
+    async fn pull(&self, played: &Played, tag: &str) -> Result<(LoadedImage, Vec<Told>), String> {
+        self.pull_to(self.shelf(), played, tag).await
+    }
+
+    async fn pull_to(
+        &self,
+        shelf: Shelf,
+        played: &Played,
+        tag: &str,
+    ) -> Result<(LoadedImage, Vec<Told>), String> {
+        let order = PullOrder {
+            datastore: self.datastore.id,
+            endpoint: shelf.endpoint,
+            repository: played.repository("app"),
+            wanted: Wanted::Tag(tag.into()),
+            credentials: credentials(),
+        };
+        let (sender, mut receiver) = mpsc::channel(1000);
+        let pulled = self.loader.pull(shelf, order, sender).await;
+        let mut told = Vec::new();
+        while let Some(step) = receiver.recv().await {
+            told.push(step);
+        }
+        pulled.map_err(|error| berth_node_base::causes::with_causes(&error))?;
+        let Some(Told::Loaded(image)) = told.pop() else { panic!("{told:?}") };
+        Ok((*image, told))
+    }
+
+    async fn push(&self, played: &Played, image: ImageId, tag: &str) -> (BlobDigest, Vec<Told>) {
+        let order = PushOrder {
+            datastore: self.datastore.id,
+            image,
+            repository: played.repository("app"),
+            tag: tag.into(),
+            related: vec![],
+            credentials: credentials(),
+        };
+        let (sender, mut receiver) = mpsc::channel(1000);
+        let pushed = self.loader.push(self.datastore.clone(), order, sender).await.unwrap();
+        let mut told = Vec::new();
+        while let Some(step) = receiver.recv().await {
+            told.push(step);
+        }
+        (pushed.0, told)
+    }
+
+    async fn save(&self, image: ImageId, tags: &[&str]) -> Vec<u8> {
+        self.save_as(Form::Unpacked, image, tags).await
+    }
+
+    async fn save_as(&self, form: Form, image: ImageId, tags: &[&str]) -> Vec<u8> {
+        let tags = tags.iter().map(|tag| (*tag).to_owned()).collect();
+        let source = SavedFrom { datastore: self.datastore.clone(), image, tags };
+        let (sink, mut pieces) = mpsc::channel(4);
+        let writing = blocking(move || Saving::prepare(vec![source], form)?.write(sink));
+        let reading = async {
+            let mut archive = Vec::new();
+            while let Some(piece) = pieces.recv().await {
+                archive.extend(piece);
+            }
+            archive
+        };
+        let (written, archive) = tokio::join!(writing, reading);
+        written.unwrap();
+        archive
+    }
+}
+
+fn has(told: &[Told], wanted: &LayerStep) -> usize {
+    let is = |step: &&Told| matches!(step, Told::Layer { step, .. } if step == wanted);
+    told.iter().filter(is).count()
+}
+
+fn layers() -> [Vec<u8>; 2] {
+    [tar_of(&[file("a", &[7; 300_000])]), tar_of(&[file("b", b"2")])]
+}
+
+#[actix_rt::test]
+async fn an_image_goes_to_a_registry_and_comes_back_the_same() {
+    let (played, here, there) = (Played::start(), store(), store());
+    let image = here.load(&docker(&layers())).await.unwrap();
+    let (digest, told) = here.push(&played, image.id, "1").await;
+    assert_eq!(has(&told, &LayerStep::Pushed), 2, "{told:?}");
+    let (again, told) = here.push(&played, image.id, "2").await;
+    assert_eq!((again, has(&told, &LayerStep::Present)), (digest, 2), "{told:?}");
+
+    let (pulled, told) = there.pull(&played, "1").await.unwrap();
+    assert_eq!((pulled.id, &pulled.layers), (image.id, &image.layers));
+    let name = format!("{}/app", played.address);
+    assert_eq!(pulled.references, [format!("{name}:1"), format!("{name}@{digest}")]);
+    assert_eq!(has(&told, &LayerStep::Pulled), 2);
+    assert_eq!(there.cat(pulled.id, "a"), [7; 300_000]);
+    // What came packed goes out as it came.
+    assert_eq!(there.push(&played, image.id, "3").await.0, digest);
+    let blobs = played.count("GET /v2/app/blobs/");
+    let (_, told) = there.pull(&played, "2").await.unwrap();
+    assert_eq!(has(&told, &LayerStep::Present), 2);
+    // Only the config again.
+    assert_eq!(played.count("GET /v2/app/blobs/"), blobs + 1);
+    assert!(there.pull(&played, "4").await.unwrap_err().contains("manifest unknown"));
+    played.stop().await;
+}
+
+#[actix_rt::test]
+async fn an_image_that_is_up_to_date_costs_one_head_request() {
+    let (played, here, there) = (Played::start(), store(), store());
+    let layer = |name| docker(&[tar_of(&[file(name, b"1")])]);
+    let image = here.load(&layer("a")).await.unwrap();
+    here.push(&played, image.id, "1").await;
+    let (first, _) = there.pull(&played, "1").await.unwrap();
+    let gets = || played.count("GET /v2/app/manifests/");
+    let before = played.count("");
+    assert_eq!(there.pull(&played, "1").await.unwrap().0, first);
+    assert_eq!((played.count("") - before, played.count("HEAD /v2/app/manifests/1")), (1, 1));
+
+    let other = Shelf { endpoint: berth_model::EndpointId::from_bytes([8; 16]), ..there.shelf() };
+    there.pull_to(other, &played, "1").await.unwrap();
+    assert_eq!(gets(), 2, "another endpoint has to fetch it");
+    for (status, expected) in [(405, 3), (200, 4)] {
+        played.script("HEAD ", 1, status, None);
+        assert_eq!(there.pull(&played, "1").await.unwrap().0, first);
+        assert_eq!(gets(), expected, "HEAD tells no digest");
+    }
+    collect(&there.datastore, &BTreeSet::new(), Duration::ZERO).unwrap();
+    assert_eq!(there.pull(&played, "1").await.unwrap().0, first);
+    assert_eq!(there.cat(first.id, "a"), b"1");
+    let newer = here.load(&layer("b")).await.unwrap();
+    here.push(&played, newer.id, "1").await;
+    assert_eq!(there.pull(&played, "1").await.unwrap().0.id, newer.id);
+    played.script("/manifests/", 2, 403, None);
+    assert!(there.pull(&played, "1").await.unwrap_err().contains("403"));
+    played.stop().await;
+}
+
+#[actix_rt::test]
+async fn a_layer_is_requested_again_when_the_registry_says() {
+    let (played, here, there) = (Played::start(), store(), store());
+    let image = here.load(&docker(&[tar_of(&[file("a", b"1")])])).await.unwrap();
+    here.push(&played, image.id, "1").await;
+    let layer = StoredLayer::find(&here.datastore, image.layers[0].id).unwrap();
+    played.script(&layer.known_packed().unwrap().0.to_string(), 2, 429, Some(("retry-after", "0")));
+    let (_, told) = there.pull(&played, "1").await.unwrap();
+    assert_eq!(has(&told, &LayerStep::Retrying { seconds: 0 }), 2, "{told:?}");
+    played.stop().await;
+}
+
+#[actix_rt::test]
+async fn a_download_that_breaks_off_goes_on_where_it_stood() {
+    let (played, here, there) = (Played::start(), store(), store());
+    // Data that does not pack, so that half of it is something.
+    let noise: Vec<u8> =
+        (0..2_000_000_u64).map(|n| (n.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 53) as u8).collect();
+    let image = here.load(&docker(&[tar_of(&[file("a", &noise)])])).await.unwrap();
+    here.push(&played, image.id, "1").await;
+    let largest = {
+        let content = played.content.lock().unwrap();
+        content.objects.iter().max_by_key(|(_, bytes)| bytes.len()).unwrap().0.clone()
+    };
+    // It is there under its upload's name too.
+    let layer = format!("sha256:{}", largest.trim_start_matches("sha256:"));
+    played.content.lock().unwrap().fragile = Some(layer.clone());
+    let (pulled, told) = there.pull(&played, "1").await.unwrap();
+    assert_eq!(there.cat(pulled.id, "a"), noise);
+    assert_eq!(has(&told, &LayerStep::Retrying { seconds: 2 }), 1, "{told:?}");
+    played.stop().await;
+}
+
+#[actix_rt::test]
+async fn pulls_of_one_image_at_once_do_the_work_once() {
+    let (played, here, there) = (Played::start(), store(), store());
+    let image = here.load(&docker(&layers())).await.unwrap();
+    here.push(&played, image.id, "1").await;
+    let pulls = (0..5).map(|_| there.pull(&played, "1"));
+    let pulled = futures_util::future::join_all(pulls).await;
+    assert!(pulled.iter().all(|one| one.as_ref().is_ok_and(|(found, _)| found.id == image.id)));
+    // Five configs and two layers.
+    assert_eq!(played.count("GET /v2/app/blobs/"), 7);
+    played.stop().await;
+}
+
+#[actix_rt::test]
+async fn a_registry_that_gives_nothing_holds_up_only_those_who_named_it() {
+    let (stuck, quick, here, there) = (Played::start(), Played::start(), store(), store());
+    let image = here.load(&docker(&layers())).await.unwrap();
+    for played in [&stuck, &quick] {
+        here.push(played, image.id, "1").await;
+    }
+    let layer = {
+        let mut content = stuck.content.lock().unwrap();
+        let is_layer = |(name, bytes): &(&String, &Vec<u8>)| {
+            name.starts_with("sha256:") && bytes.starts_with(&[0x1f, 0x8b])
+        };
+        content.stuck = content.objects.iter().find(is_layer).map(|(name, _)| name.clone());
+        content.stuck.clone().unwrap()
+    };
+    {
+        let waiting = there.pull(&stuck, "1");
+        let asked = async {
+            while stuck.count(&format!("GET /v2/app/blobs/{layer}")) == 0 {
+                tokio::task::yield_now().await;
+            }
+        };
+        futures_util::pin_mut!(waiting, asked);
+        futures_util::future::select(&mut waiting, asked).await;
+        let other = berth_model::EndpointId::from_bytes([8; 16]);
+        let pull = there.pull_to(Shelf { endpoint: other, ..there.shelf() }, &quick, "1");
+        let pulled = tokio::time::timeout(berth_node_base::testing::DEADLINE, pull).await;
+        assert_eq!(pulled.unwrap().unwrap().0.id, image.id);
+    }
+    stuck.stop().await;
+    quick.stop().await;
+}
+
+/// Pulls until others on the same thread see that the datastore keeps the pull waiting.
+async fn pull_to_one_that_does_not_answer() {
+    let (played, here, there) = (Played::start(), store(), store());
+    let image = here.load(&docker(&layers())).await.unwrap();
+    here.push(&played, image.id, "1").await;
+    // Whoever opens it waits until somebody writes to it.
+    let record = there.datastore.image(image.id).join("image.json");
+    std::fs::create_dir_all(record.parent().unwrap()).unwrap();
+    assert!(Command::new("mkfifo").arg(&record).status().unwrap().success());
+    {
+        let waiting = there.pull(&played, "1");
+        let others = async {
+            let mut to_write = File::options();
+            to_write.write(true).custom_flags(libc::O_NONBLOCK);
+            // Fails as long as nobody waits.
+            while to_write.open(&record).is_err() {
+                tokio::task::yield_now().await;
+            }
+        };
+        futures_util::pin_mut!(waiting, others);
+        futures_util::future::select(waiting, others).await;
+    }
+    played.stop().await;
+}
+
+#[test]
+fn a_datastore_that_does_not_answer_holds_up_only_those_who_pull_to_it() {
+    let (done, over) = std::sync::mpsc::channel();
+    // A thread that is held up cannot say so itself.
+    std::thread::spawn(move || {
+        actix_rt::System::new().block_on(pull_to_one_that_does_not_answer());
+        done.send(())
+    });
+    over.recv_timeout(berth_node_base::testing::DEADLINE).expect("others have their turn");
+}
+
+#[actix_rt::test]
+async fn a_blob_that_is_not_its_digest_is_refused_and_leaves_nothing() {
+    let (played, here, there) = (Played::start(), store(), store());
+    let image = here.load(&docker(&layers())).await.unwrap();
+    here.push(&played, image.id, "1").await;
+    for (name, bytes) in &mut played.content.lock().unwrap().objects {
+        if name.starts_with("sha256:") && bytes.starts_with(&[0x1f, 0x8b]) {
+            let last = bytes.len() - 1;
+            bytes[last] ^= 1;
+        }
+    }
+    let refused = there.pull(&played, "1").await.unwrap_err();
+    assert!(refused.contains("does not have the digest"), "{refused}");
+    there.emptied().await;
+    played.stop().await;
+}
+
+#[actix_rt::test]
+async fn a_saved_image_loads_with_the_same_id_and_saves_as_the_same_bytes() {
+    let (here, there) = (store(), store());
+    let packed = here.load(&super::tests::oci(&layers(), true)).await.unwrap();
+    let archive = here.save(packed.id, &["team/app:2", "app:1"]).await;
+    let loaded = there.load(&archive).await.unwrap();
+    assert_eq!((loaded.id, loaded.layers), (packed.id, packed.layers));
+    assert_eq!(loaded.references, ["team/app:2", "app:1"]);
+    assert_eq!(there.save(packed.id, &["team/app:2", "app:1"]).await, archive);
+    // Readers of OCI layouts, which do not know the older manifest.
+    let disk = Disk::create(here.datastore.clone(), HostId::from_bytes([1; 16])).unwrap();
+    let watcher = Watcher::unheard(Arc::default());
+    let read = Archive::read(&*archive, 1 << 30, &disk, &watcher).unwrap();
+    let found = read.without("manifest.json").candidates().unwrap();
+    assert_eq!(found.len(), 1);
+    assert_eq!(found[0].references, ["team/app:2", "app:1"]);
+}
+
+#[actix_rt::test]
+async fn an_image_that_is_copied_has_its_layers_packed_as_they_came() {
+    let (here, there) = (store(), store());
+    let image = here.load(&super::tests::oci(&layers(), true)).await.unwrap();
+    let archive = here.save_as(Form::Stored, image.id, &[]).await;
+    assert_eq!(there.load(&archive).await.unwrap().id, image.id);
+    for layer in image.layers {
+        let [one, two] = [&here, &there].map(|on| StoredLayer::find(&on.datastore, layer.id));
+        assert_eq!(one.unwrap().record, two.unwrap().record);
+    }
+}
+
+#[actix_rt::test]
+async fn an_image_is_made_of_another_and_one_more_layer() {
+    let store = store();
+    let below = store.load(&docker(&layers())).await.unwrap();
+    let document = below.document.replace("\"sh\"", "\"new\"");
+    let recipe = ImageRecipe {
+        datastore: store.datastore.id,
+        endpoint: store.shelf().endpoint,
+        document,
+        references: vec!["made:1".into()],
+    };
+    let layer = gzip(&tar_of(&[file("c", b"3"), file(".wh.b", b"")]));
+    let begun = store.loader.make(store.shelf(), recipe).await.unwrap();
+    let made = begun.push(layer).await.unwrap().finish().await.unwrap();
+    assert_eq!(made.layers.len(), 3);
+    assert_eq!(made.layers[..2], below.layers);
+    assert_eq!(made.config.command, ["new"]);
+    assert_eq!(store.cat(made.id, "c"), b"3");
+    assert!(!store.names(made.id).contains(&"/b".to_owned()));
+}
+
+#[actix_rt::test]
+async fn a_layer_that_was_damaged_comes_again() {
+    for archive in [docker(&layers()), super::tests::oci(&layers(), true)] {
+        let store = store();
+        let image = store.load(&archive).await.unwrap();
+        let recipe = ImageRecipe {
+            datastore: store.datastore.id,
+            endpoint: store.shelf().endpoint,
+            document: image.document,
+            references: vec![],
+        };
+        let make = async || {
+            let begun = store.loader.make(store.shelf(), recipe.clone()).await?;
+            begun.push(tar_of(&[file("c", b"3")])).await?.finish().await
+        };
+        let blob = store.datastore.layer(image.layers[0].id).join("blob");
+        let mut bytes = std::fs::read(&blob).unwrap();
+        let middle = bytes.len() / 2;
+        bytes[middle..].iter_mut().for_each(|byte| *byte ^= 1);
+        std::fs::write(&blob, bytes).unwrap();
+        let damaged = make().await.map(|_| ()).unwrap_err();
+        assert!(matches!(damaged, LoadError::LayerDamaged(_)), "{damaged:?}");
+        store.load(&archive).await.unwrap();
+        make().await.unwrap();
+    }
+}
+
+#[actix_rt::test]
+async fn who_only_names_a_layer_of_another_endpoint_does_not_get_it() {
+    let store = store();
+    let image = store.load(&docker(&layers())).await.unwrap();
+    let thief = Shelf { endpoint: berth_model::EndpointId::from_bytes([8; 16]), ..store.shelf() };
+    // The right config, and nothing behind it.
+    let hollow = [tar_of(&[]), tar_of(&[])];
+    let archive = docker_with(config_of(&layers()), &hollow);
+    let refused = store.load_to(thief.clone(), &archive).await.unwrap_err();
+    assert!(refused.contains("does not have the digest"), "{refused}");
+    // Who has it may load it, and then needs to show it no more.
+    assert_eq!(store.load_to(thief.clone(), &docker(&layers())).await.unwrap().id, image.id);
+    assert_eq!(store.load_to(thief, &archive).await.unwrap().id, image.id);
+}
+
+#[actix_rt::test]
+async fn what_nobody_needs_goes_after_its_grace_and_shared_layers_stay() {
+    let store = store();
+    let [one, two] = layers();
+    let first = store.load(&docker(&[one.clone(), two])).await.unwrap();
+    let second = store.load(&docker(&[one])).await.unwrap();
+    let needed = BTreeSet::from([second.id]);
+    let hour = Duration::from_secs(3600);
+    assert_eq!(collect(&store.datastore, &needed, hour).unwrap(), Collected::default());
+    let done = collect(&store.datastore, &needed, Duration::ZERO).unwrap();
+    assert_eq!((done.images, done.layers), (1, 1));
+    assert!(done.bytes > 0);
+    assert!(!store.base(first.id).exists() && store.base(second.id).exists());
+    // What is loaded again is needed again, though the fleet does not say so yet.
+    let both = BTreeSet::from([first.id, second.id]);
+    store.load(&docker(&layers())).await.unwrap();
+    assert_eq!(collect(&store.datastore, &both, Duration::ZERO).unwrap(), Collected::default());
+    assert_eq!(store.cat(first.id, "b"), b"2");
+    collect(&store.datastore, &BTreeSet::new(), Duration::ZERO).unwrap();
+    assert!(store.left().is_empty(), "{:?}", store.left());
+}

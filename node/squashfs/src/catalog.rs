@@ -1,0 +1,306 @@
+//! Names, inodes and attributes of a tree, as a squashfs has them. Pure.
+//!
+//! Children come before their directory, since a directory says where their inodes are. Every inode is
+//! written in its long form, which has room for all that one may say.
+
+use super::NO_INDEX;
+use super::data::Extent;
+use super::table::{Place, Table};
+use crate::tree::{Inode, Source, Tree};
+use berth_tar::{TarEntry, TarKind};
+use std::collections::BTreeMap;
+
+/// Names that one part of a directory lists; the kernel skips parts when it looks for one.
+const PART: usize = 64;
+/// What the kernel adds for `.` and `..` to a directory's length.
+const DOTS: u32 = 3;
+/// From an inode's short form to its long one.
+const LONG: u16 = 7;
+/// Name spaces of attributes that a squashfs has.
+const SPACES: [(&[u8], u16); 3] = [(b"user.", 0), (b"trusted.", 1), (b"security.", 2)];
+
+/// Why a tree cannot be a disk.
+#[derive(Debug, thiserror::Error)]
+pub enum CatalogError {
+    #[error("`{path}` belongs to user or group {id}, which Linux does not have")]
+    Owner { path: String, id: u64 },
+    #[error("the image's files belong to more than 65,535 users and groups")]
+    Owners,
+}
+
+/// Tables that lack only their place on the disk.
+#[derive(Default)]
+pub struct Catalog {
+    pub inodes: Table,
+    pub directories: Table,
+    /// Where each inode is, by its number less one.
+    pub places: Vec<u64>,
+    pub owners: Vec<u32>,
+    pub attributes: Attributes,
+    pub root: u64,
+    /// Start and length of all data that has a name.
+    pub live: Vec<(u64, u64)>,
+    known_owners: BTreeMap<u32, u16>,
+}
+
+#[derive(Default)]
+pub struct Attributes {
+    pub values: Table,
+    /// Each a set that some inode has: where it is, how many there are, how long a list of them is.
+    pub sets: Vec<[u8; 16]>,
+    known: BTreeMap<Vec<u8>, u32>,
+}
+
+/// An inode of the tree on its way to the disk.
+#[derive(Clone, Copy, Default)]
+struct Numbered {
+    /// From 1; zero if it has no name any more.
+    number: u32,
+    names: u32,
+    place: Option<Place>,
+}
+
+struct Child<'t> {
+    name: &'t [u8],
+    inode: usize,
+}
+
+impl Catalog {
+    /// `extent` says where the data of a file lies.
+    pub fn new<'t>(
+        tree: &'t Tree,
+        extent: impl Fn(Source) -> Option<&'t Extent>,
+    ) -> Result<Catalog, CatalogError> {
+        let mut catalog = Catalog::default();
+        let mut numbered = vec![Numbered::default(); tree.inodes().len()];
+        let mut children: BTreeMap<&[u8], Vec<Child>> = BTreeMap::new();
+        let mut count = 0;
+        for (path, inode) in tree.names() {
+            let found = &mut numbered[inode];
+            if found.number == 0 {
+                count += 1;
+                found.number = count;
+            }
+            found.names += 1;
+            if !path.is_empty() {
+                let (parent, name) = split(path);
+                children.entry(parent).or_default().push(Child { name, inode });
+            }
+        }
+        catalog.places = vec![0; count as usize];
+        // A name is longer than that of the directory it is in, so going back meets it first.
+        for (path, inode) in tree.names().rev() {
+            let Inode { entry, source } = &tree.inodes()[inode];
+            if numbered[inode].place.is_some() {
+                continue;
+            }
+            let place = if entry.kind == TarKind::Directory {
+                let listed = children.remove(path).unwrap_or_default();
+                let parent = tree.inode(split(path).0).map_or(0, |above| numbered[above].number);
+                catalog.directory(
+                    path,
+                    entry,
+                    (numbered[inode].number, parent),
+                    &listed,
+                    |child| (numbered[child], &tree.inodes()[child].entry.kind),
+                )?
+            } else {
+                let extent = extent(*source);
+                catalog.leaf(path, entry, numbered[inode], extent)?
+            };
+            numbered[inode].place = Some(place);
+            catalog.places[numbered[inode].number as usize - 1] = place.reference();
+            catalog.root = place.reference();
+        }
+        Ok(catalog)
+    }
+
+    fn leaf(
+        &mut self,
+        path: &[u8],
+        entry: &TarEntry,
+        Numbered { number, names, .. }: Numbered,
+        extent: Option<&Extent>,
+    ) -> Result<Place, CatalogError> {
+        let attributes = self.attributes.index(&entry.xattrs);
+        let mut inode = self.head(path, entry, number)?;
+        let device = |major: u32, minor: u32| minor & 0xff | major << 8 | (minor & !0xff) << 12;
+        match &entry.kind {
+            TarKind::File => {
+                let nothing = Extent::default();
+                let extent = extent.unwrap_or(&nothing);
+                self.live.push((extent.start, extent.length()));
+                for long in [extent.start, entry.size, extent.holes] {
+                    inode.extend(long.to_le_bytes());
+                }
+                words(&mut inode, &[names, NO_INDEX, 0, attributes]);
+                words(&mut inode, &extent.blocks);
+            }
+            TarKind::Symlink(target) => {
+                words(&mut inode, &[names, target.len() as u32]);
+                inode.extend(target);
+                words(&mut inode, &[attributes]);
+            }
+            TarKind::Character { major, minor } | TarKind::Block { major, minor } => {
+                words(&mut inode, &[names, device(*major, *minor), attributes]);
+            }
+            // A tree has inodes of no other kind: links are names of theirs, directories are not here.
+            TarKind::Fifo | TarKind::Link(_) | TarKind::Directory => {
+                words(&mut inode, &[names, attributes]);
+            }
+        }
+        let place = self.inodes.place();
+        self.inodes.write(&inode);
+        Ok(place)
+    }
+
+    /// `(number, parent)` are those of the directory and the one that it is in.
+    fn directory<'t>(
+        &mut self,
+        path: &[u8],
+        entry: &TarEntry,
+        (number, parent): (u32, u32),
+        children: &[Child<'t>],
+        look: impl Fn(usize) -> (Numbered, &'t TarKind),
+    ) -> Result<Place, CatalogError> {
+        let start = self.directories.place();
+        let (mut length, mut below, mut indexed) = (0_u32, 0, start.block);
+        let (mut index, mut entries) = (Vec::new(), 0_u16);
+        let mut rest = children;
+        while let Some(first) = rest.first() {
+            let base = look(first.inode).0;
+            let block = base.place.unwrap_or_default().block;
+            let delta = |inode: u32| i16::try_from(i64::from(inode) - i64::from(base.number)).ok();
+            // All of one part have their inodes in one block, and numbers that are near.
+            let fits = |child: &&Child| {
+                let (other, _) = look(child.inode);
+                other.place.unwrap_or_default().block == block && delta(other.number).is_some()
+            };
+            let (part, later) = rest.split_at(rest.iter().take(PART).take_while(fits).count());
+            rest = later;
+            let at = self.directories.place();
+            if at.block != indexed && entries < u16::MAX {
+                indexed = at.block;
+                entries += 1;
+                words(&mut index, &[length, at.block, first.name.len() as u32 - 1]);
+                index.extend(first.name);
+            }
+            let mut listed = Vec::new();
+            words(&mut listed, &[part.len() as u32 - 1, block, base.number]);
+            for child in part {
+                let (other, kind) = look(child.inode);
+                below += u32::from(*kind == TarKind::Directory);
+                listed.extend(other.place.unwrap_or_default().offset.to_le_bytes());
+                listed.extend(delta(other.number).unwrap_or_default().to_le_bytes());
+                listed.extend(type_of(kind).to_le_bytes());
+                listed.extend((child.name.len() as u16 - 1).to_le_bytes());
+                listed.extend(child.name);
+            }
+            length += listed.len() as u32;
+            self.directories.write(&listed);
+        }
+        let attributes = self.attributes.index(&entry.xattrs);
+        let mut inode = self.head(path, entry, number)?;
+        words(&mut inode, &[2 + below, length + DOTS, start.block, parent]);
+        inode.extend(entries.to_le_bytes());
+        inode.extend(start.offset.to_le_bytes());
+        words(&mut inode, &[attributes]);
+        inode.extend(index);
+        let place = self.inodes.place();
+        self.inodes.write(&inode);
+        Ok(place)
+    }
+
+    /// What all inodes begin with.
+    fn head(
+        &mut self,
+        path: &[u8],
+        entry: &TarEntry,
+        number: u32,
+    ) -> Result<Vec<u8>, CatalogError> {
+        let (user, group) = (self.owner(path, entry.uid)?, self.owner(path, entry.gid)?);
+        // Everybody may follow a link, whatever its archive says.
+        let is_link = matches!(entry.kind, TarKind::Symlink(_));
+        let mode = if is_link { 0o777 } else { entry.mode as u16 };
+        let mut head = Vec::with_capacity(64);
+        for half in [type_of(&entry.kind) + LONG, mode, user, group] {
+            head.extend(half.to_le_bytes());
+        }
+        words(&mut head, &[u32::try_from(entry.mtime).unwrap_or(u32::MAX), number]);
+        Ok(head)
+    }
+
+    fn owner(&mut self, path: &[u8], id: u64) -> Result<u16, CatalogError> {
+        let shown = || String::from_utf8_lossy(path).chars().take(200).collect();
+        let id = u32::try_from(id).map_err(|_| CatalogError::Owner { path: shown(), id })?;
+        if let Some(known) = self.known_owners.get(&id) {
+            return Ok(*known);
+        }
+        let next = u16::try_from(self.owners.len()).ok().filter(|next| *next < u16::MAX);
+        let next = next.ok_or(CatalogError::Owners)?;
+        self.owners.push(id);
+        self.known_owners.insert(id, next);
+        Ok(next)
+    }
+}
+
+impl Attributes {
+    /// The number of a set; what a squashfs has no name space for is left out.
+    fn index(&mut self, attributes: &[(Vec<u8>, Vec<u8>)]) -> u32 {
+        let (mut set, mut count, mut listed) = (Vec::new(), 0_u32, 0);
+        for (name, value) in attributes {
+            let space = SPACES.iter().find_map(|(prefix, space)| {
+                name.strip_prefix(*prefix).map(|short| (short, *space))
+            });
+            let Some((short, space)) = space.filter(|(short, _)| !short.is_empty()) else {
+                continue;
+            };
+            set.extend(space.to_le_bytes());
+            set.extend((short.len() as u16).to_le_bytes());
+            set.extend(short);
+            words(&mut set, &[value.len() as u32]);
+            set.extend(value);
+            count += 1;
+            listed += name.len() as u32 + 1;
+        }
+        if count == 0 {
+            return NO_INDEX;
+        }
+        if let Some(known) = self.known.get(&set) {
+            return *known;
+        }
+        let number = self.sets.len() as u32;
+        let mut entry = [0; 16];
+        entry[..8].copy_from_slice(&self.values.place().reference().to_le_bytes());
+        entry[8..12].copy_from_slice(&count.to_le_bytes());
+        entry[12..].copy_from_slice(&listed.to_le_bytes());
+        self.values.write(&set);
+        self.sets.push(entry);
+        self.known.insert(set, number);
+        number
+    }
+}
+
+/// Parent and last part.
+fn split(path: &[u8]) -> (&[u8], &[u8]) {
+    match path.iter().rposition(|byte| *byte == b'/') {
+        Some(slash) => (&path[..slash], &path[slash + 1..]),
+        None => (&[], path),
+    }
+}
+
+fn words(to: &mut Vec<u8>, words: &[u32]) {
+    words.iter().for_each(|word| to.extend(word.to_le_bytes()));
+}
+
+/// As directories say it.
+const fn type_of(kind: &TarKind) -> u16 {
+    match kind {
+        TarKind::Directory => 1,
+        TarKind::File | TarKind::Link(_) => 2,
+        TarKind::Symlink(_) => 3,
+        TarKind::Block { .. } => 4,
+        TarKind::Character { .. } => 5,
+        TarKind::Fifo => 6,
+    }
+}

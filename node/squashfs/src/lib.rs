@@ -1,0 +1,113 @@
+//! Writes squashfs, version 4.0 with lz4, of files that are there before their names are known.
+//!
+//! ```text
+//!  options │ data of files, as they come │ inodes │ directories │ lookup │ owners │ attributes
+//!  DataArea ◄─ many layers at once         Catalog ◄─ one tree, once the last layer is known
+//! ```
+//! Promises: a kernel mounts what comes out; data whose file got no name is erased from the disk and takes
+//! no room on it; the same data and tree give the same files. Does not: put tails of files together in
+//! fragments, so that a file can be erased alone. The format is described in the kernel's
+//! Documentation/filesystems/squashfs.rst and fs/squashfs/squashfs_fs.h.
+
+mod catalog;
+mod data;
+mod table;
+pub mod tree;
+
+pub use catalog::{Catalog, CatalogError};
+pub use data::{DataArea, Extent, StoreError, start_writing};
+
+use crate::tree::{Source, Tree};
+use std::fs::File;
+use std::io;
+use std::path::Path;
+use table::Table;
+
+const MAGIC: u32 = 0x7371_7368;
+const LZ4: u16 = 5;
+/// No fragments; what NFS needs to find files is there; the compressor has options.
+const FLAGS: u16 = 0x10 | 0x80 | 0x400;
+/// A table that is not there, and the fragment of a file that has none.
+const NONE: u64 = u64::MAX;
+const NO_INDEX: u32 = u32::MAX;
+/// Version 1 of lz4's stream format, nothing special.
+const LZ4_OPTIONS: [u8; 10] = [8, 0x80, 1, 0, 0, 0, 0, 0, 0, 0];
+const SUPERBLOCK: usize = 96;
+/// Where data begins.
+const DATA: u64 = (SUPERBLOCK + LZ4_OPTIONS.len()) as u64;
+/// Disks are a multiple of this long.
+const ALIGNMENT: u64 = 4096;
+
+/// Ends the disk: its tables behind the data, what names no file erased. Syncs it.
+pub fn finish(area: &DataArea, catalog: Catalog) -> io::Result<()> {
+    area.erase_gaps(&catalog.live)?;
+    let start = area.end();
+    let mut tables = Vec::new();
+    let at = |tables: &Vec<u8>| start + tables.len() as u64;
+    let inodes_at = at(&tables);
+    tables.extend(catalog.inodes.finish().0);
+    let directories_at = at(&tables);
+    tables.extend(catalog.directories.finish().0);
+    let places: Vec<u8> = catalog.places.iter().flat_map(|place| place.to_le_bytes()).collect();
+    let lookup_at = indexed(&places, &mut tables, start);
+    let owners: Vec<u8> = catalog.owners.iter().flat_map(|id| id.to_le_bytes()).collect();
+    let owners_at = indexed(&owners, &mut tables, start);
+    let attributes_at = if catalog.attributes.sets.is_empty() {
+        NONE
+    } else {
+        let values_at = at(&tables);
+        tables.extend(catalog.attributes.values.finish().0);
+        let mut sets = Table::default();
+        catalog.attributes.sets.iter().for_each(|set| sets.write(set));
+        let (blocks, starts) = sets.finish();
+        let blocks_at = at(&tables);
+        tables.extend(blocks);
+        let index_at = at(&tables);
+        tables.extend(values_at.to_le_bytes());
+        tables.extend((catalog.attributes.sets.len() as u32).to_le_bytes());
+        tables.extend(0_u32.to_le_bytes());
+        starts.iter().for_each(|block| tables.extend((blocks_at + block).to_le_bytes()));
+        index_at
+    };
+    let end = at(&tables);
+    let mut first = Vec::with_capacity(SUPERBLOCK + LZ4_OPTIONS.len());
+    let block = u32::try_from(data::BLOCK).unwrap_or_default();
+    for word in [MAGIC, catalog.places.len() as u32, 0, block, 0] {
+        first.extend(word.to_le_bytes());
+    }
+    for half in [LZ4, block.ilog2() as u16, FLAGS, catalog.owners.len() as u16, 4, 0] {
+        first.extend(half.to_le_bytes());
+    }
+    let long = [catalog.root, end, owners_at, attributes_at, inodes_at, directories_at, NONE];
+    long.into_iter().chain([lookup_at]).for_each(|long| first.extend(long.to_le_bytes()));
+    first.extend(LZ4_OPTIONS);
+    area.write(&tables, start)?;
+    area.write(&first, 0)?;
+    area.seal(end.next_multiple_of(ALIGNMENT))
+}
+
+/// A disk with nothing in it but these directories. Blocks.
+pub fn write_bare(path: &Path, directories: &[&str]) -> io::Result<()> {
+    let mut tree = Tree::default();
+    for (ordinal, name) in (0..).zip(directories) {
+        let made = tree.make_directories(name.as_bytes(), Source { layer: 0, ordinal }, 0);
+        made.map_err(|()| io::ErrorKind::NotADirectory)?;
+    }
+    let catalog = Catalog::new(&tree, |_| None).map_err(io::Error::other)?;
+    finish(&DataArea::new(File::create_new(path)?), catalog)
+}
+
+/// Appends a table with the list of its blocks behind it, and says where that list is.
+fn indexed(content: &[u8], tables: &mut Vec<u8>, start: u64) -> u64 {
+    let mut table = Table::default();
+    table.write(content);
+    let (blocks, starts) = table.finish();
+    let blocks_at = start + tables.len() as u64;
+    tables.extend(blocks);
+    let index_at = start + tables.len() as u64;
+    starts.iter().for_each(|block| tables.extend((blocks_at + block).to_le_bytes()));
+    index_at
+}
+
+#[cfg(test)]
+mod tests;

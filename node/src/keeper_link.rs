@@ -1,0 +1,135 @@
+//! The node's side of the link to the keeper: its standing out, the keeper's status in.
+//!
+//! Promises: a fenced run is asked to stop once, and killed when the keeper says that its grace is over. Fences
+//! count as strong only while a keeper says so.
+
+use crate::agent::ListRuns;
+use crate::keeper::decide::{LeaseState, RunId};
+use crate::keeper::{FromKeeper, Status, ToKeeper, Word, socket};
+use crate::mailbox::Mailbox;
+use berth_metrics::node::NodeMetrics;
+use berth_model::availability::witness::FencedRun;
+use berth_model::container::StopOrder;
+use berth_node_base::causes::with_causes;
+use berth_node_base::control::{self, ControlError, ControlLink};
+use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
+use std::path::PathBuf;
+use std::time::Duration;
+use tokio::sync::watch;
+
+const PERIOD: Duration = Duration::from_millis(500);
+
+pub struct Attendant {
+    pub run_directory: PathBuf,
+    /// What the keeper is told.
+    pub word: watch::Receiver<Word>,
+    /// Whether a watchdog stands behind it.
+    pub is_strong: watch::Sender<bool>,
+    /// Leases that are late or gone, by the name of their datastore.
+    pub late: watch::Sender<BTreeMap<String, LeaseState>>,
+    pub agent: Mailbox<ListRuns>,
+    pub metrics: NodeMetrics,
+}
+
+/// Beats for as long as the node runs; a keeper that is not there is looked for again and again.
+pub async fn attend(attendant: Attendant) {
+    let mut clock = tokio::time::interval(PERIOD);
+    clock.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
+    let (mut missed, mut asked) = (None, BTreeSet::new());
+    loop {
+        clock.tick().await;
+        let error = match attendant.converse(&mut clock, &mut missed, &mut asked).await {
+            Ok(never) => match never {},
+            Err(error) => with_causes(&error),
+        };
+        attendant.metrics.keeper_connected.set(0);
+        attendant.hold_for_strong(false);
+        attendant.hold_for_late(BTreeMap::new());
+        if missed.as_ref() != Some(&error) {
+            tracing::warn!(error, "no keeper; this host's leases are not renewed");
+            missed = Some(error);
+        }
+    }
+}
+
+impl Attendant {
+    async fn converse(
+        &self,
+        clock: &mut tokio::time::Interval,
+        missed: &mut Option<String>,
+        asked: &mut BTreeSet<RunId>,
+    ) -> Result<Infallible, ControlError> {
+        let mut link =
+            ControlLink::connect(&socket(&self.run_directory), &control::hello()).await?;
+        loop {
+            let word = *self.word.borrow();
+            let status = match link.ask(&ToKeeper::Word(word)).await? {
+                FromKeeper::Status(status) => status,
+                FromKeeper::Judged(judgement) => Status { judgement, ..Status::default() },
+            };
+            // Not before it answers: one of an earlier release says hello, and then hangs up.
+            if self.metrics.keeper_connected.get() == 0 {
+                tracing::info!("keeper is there");
+                self.metrics.keeper_connected.set(1);
+                *missed = None;
+            }
+            self.show(&status);
+            self.stop(&status.stops, asked).await;
+            clock.tick().await;
+        }
+    }
+
+    fn show(&self, status: &Status) {
+        for (datastore, state) in &status.judgement.leases {
+            let kept = match state {
+                LeaseState::Kept | LeaseState::Slow => true,
+                LeaseState::Starting | LeaseState::Gone => false,
+            };
+            self.metrics.lease_is(datastore, kept);
+        }
+        self.hold_for_strong(status.is_strong);
+        let mut late = status.judgement.leases.clone();
+        late.retain(|_, state| matches!(state, LeaseState::Slow | LeaseState::Gone));
+        self.hold_for_late(late);
+        let fencing = &self.metrics.fencing;
+        fencing.frozen.set(i64::try_from(status.frozen).unwrap_or(i64::MAX));
+        fencing.keeper_counted(status.freezes, status.kills, status.obeyed);
+    }
+
+    fn hold_for_strong(&self, is_strong: bool) {
+        self.metrics.fencing.strong.set(i64::from(is_strong));
+        self.is_strong.send_if_modified(|held| std::mem::replace(held, is_strong) != is_strong);
+    }
+
+    fn hold_for_late(&self, late: BTreeMap<String, LeaseState>) {
+        self.late.send_if_modified(|held| std::mem::replace(held, late) != *held);
+    }
+
+    async fn stop(&self, stops: &[FencedRun], asked: &mut BTreeSet<RunId>) {
+        asked.retain(|id| stops.iter().any(|stop| RunId::of(stop) == *id));
+        if stops.is_empty() {
+            return;
+        }
+        for run in self.agent.ask(ListRuns).await.unwrap_or_default() {
+            let settings = run.settings();
+            let (container, epoch) = (settings.container, settings.epoch);
+            let id = RunId { container, epoch };
+            let Some(stop) = stops.iter().find(|stop| RunId::of(stop) == id) else { continue };
+            let is_news = asked.insert(id);
+            if is_news {
+                let grace_seconds = stop.grace_seconds;
+                tracing::warn!(%container, %epoch, grace_seconds, "a fenced run is stopped");
+            }
+            // The last second is for its guest to put the disks to rest.
+            match stop.grace_seconds.checked_sub(1) {
+                None => run.kill(),
+                Some(seconds) if is_news => {
+                    let signal = settings.order.spec.stop_signal;
+                    run.stop(StopOrder { signal, grace_seconds: Some(seconds.max(1)) });
+                }
+                Some(_) => {}
+            }
+        }
+    }
+}

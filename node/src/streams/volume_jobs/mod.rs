@@ -1,0 +1,449 @@
+//! Jobs of volumes, each as the volume's record has it: snapshots, backups, and what puts them back.
+//!
+//! ```text
+//!  leader ── VolumeAsk::Work ──► carry_out ──► OpenDisk: in the machine that has the disk, or in a process
+//!         ◄── JobReport ───────      │         for this alone
+//!                                    └───────► BackupStore
+//! ```
+//! Promises: a job may be cut short after each step and be asked for again, of any host; what an attempt left
+//! in the process that has the disk is ended by the next one, and where the client leaves, at once. Of the jobs of
+//! one volume each waits for its turn, see `turn`. Does not: remember anything of a job. What there is by now the
+//! disk tells, and the store.
+//!
+//! `stored` has the jobs that need a store, `reverting` and `moving` what their names say.
+
+pub(super) mod moving;
+mod report;
+mod reverting;
+mod stored;
+
+use crate::volumes::job_client::Client;
+pub use report::keep_known;
+
+use crate::streams::{self, Surroundings};
+use crate::vm::{Phase, VmHandle};
+use crate::volumes::markers::{self, refuse_half};
+use crate::volumes::turn::Turn;
+use crate::volumes::{delete, refuse_later};
+use berth_model::volume::{
+    JobReport, JobState, VolumeJob, VolumeSnapshot, VolumeState, VolumeWork, series,
+};
+use berth_model::{ContainerId, DatastoreId, Epoch, Volume, VolumePlace};
+use berth_node_base::causes::with_causes;
+use berth_node_datastore::Datastore;
+use berth_node_hypervisor::{DISK_FILE, LaunchError, MIRROR, MonitorError, OpenDisk, VolumeDisk};
+use std::error::Error;
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// How long somebody may have the disk though no container VM holds the volume, as one who looks into its
+/// files does.
+const DISK_PATIENCE: Duration = Duration::from_secs(8);
+const DISK_RETRY: Duration = Duration::from_millis(250);
+pub(crate) const CANCELLED: &str = "it was cancelled";
+const TOO_LATE: &str = "it was cancelled; the disk may have been changed before that";
+
+/// Why a job is not done.
+#[derive(Debug)]
+pub(crate) enum Trouble {
+    /// This is its end.
+    Failed(String),
+    /// It is to be asked for again.
+    Again(String),
+}
+
+impl From<String> for Trouble {
+    fn from(why: String) -> Trouble {
+        Trouble::Failed(why)
+    }
+}
+
+pub(crate) fn failed(error: impl Error + 'static) -> Trouble {
+    Trouble::Failed(with_causes(&error))
+}
+
+pub(crate) fn again(error: impl Error + 'static) -> Trouble {
+    Trouble::Again(with_causes(&error))
+}
+
+/// A note for people.
+pub(crate) type Done = Result<String, Trouble>;
+/// With the disk's snapshots, if it was looked at.
+type Told = (Done, Option<Vec<VolumeSnapshot>>);
+
+/// Does what `volume.job` says. `None`: it is to be asked for again, as when the machine ended meanwhile.
+pub async fn carry_out(
+    around: &Surroundings,
+    volume: Volume,
+    holder: Option<(ContainerId, Epoch)>,
+    client: &Client,
+) -> Option<JobReport> {
+    let VolumeJob { work, state, since: _ } = volume.job.as_ref()?;
+    let cancelled = *state == JobState::Cancelled;
+    let (done, snapshots) = match run_of(around, holder).await {
+        Ok(run) => {
+            let job = Job { around, volume: &volume, work, cancelled, run, client };
+            let (done, snapshots) = job.carry_out_alone().await;
+            match done {
+                Err(Trouble::Failed(why)) => (Err(job.judge(why).await), snapshots),
+                done => (done, snapshots),
+            }
+        }
+        Err(trouble) => (Err(trouble), None),
+    };
+    let state = match done {
+        Ok(note) => JobState::Done { note },
+        Err(Trouble::Failed(why)) if !client.has_left() => JobState::Failed { why },
+        Err(Trouble::Failed(why) | Trouble::Again(why)) => {
+            let work = work.name();
+            tracing::info!(volume = %volume.id, work, why, "a volume's job is to be asked for again");
+            return None;
+        }
+    };
+    Some(report::report(state, snapshots))
+}
+
+async fn run_of(
+    around: &Surroundings,
+    holder: Option<(ContainerId, Epoch)>,
+) -> Result<Option<VmHandle>, Trouble> {
+    let Some((container, epoch)) = holder else { return Ok(None) };
+    let run = streams::locate(around, container, epoch).await.map_err(again)?.run;
+    run.map(Some).ok_or_else(|| Trouble::Again(format!("container VM {container} has ended")))
+}
+
+pub(crate) struct Job<'a> {
+    around: &'a Surroundings,
+    pub volume: &'a Volume,
+    work: &'a VolumeWork,
+    /// Then nothing is begun. What was done before that is done.
+    pub cancelled: bool,
+    /// Of the container VM that writes the volume.
+    pub run: Option<VmHandle>,
+    pub client: &'a Client,
+}
+
+impl Job<'_> {
+    /// Another leader may ask while an earlier attempt still goes on, here or on another host.
+    async fn carry_out_alone(&self) -> Told {
+        let turns = match self.turns().await {
+            Ok(turns) => turns,
+            Err(trouble) => return (Err(trouble), None),
+        };
+        let told = self.carry_out().await;
+        let end = move || {
+            turns.into_iter().for_each(Turn::end);
+            Ok(())
+        };
+        // It only tidies up: who had a turn has none any more, whatever comes of this.
+        let _ = blocking(end).await;
+        told
+    }
+
+    /// On each datastore where it changes something.
+    async fn turns(&self) -> Result<Vec<Turn>, Trouble> {
+        let home = self.volume.datastore();
+        let places = match self.work {
+            VolumeWork::Verify { .. } => vec![],
+            VolumeWork::Clear { datastore, end: _ } => vec![*datastore],
+            VolumeWork::Move { to } => {
+                // What is to end may have been about one that is gone.
+                let needed =
+                    |to: &DatastoreId| !self.cancelled || streams::reach(self.around, *to).is_ok();
+                home.into_iter().chain(Some(*to).filter(needed)).collect()
+            }
+            VolumeWork::Snapshot { .. }
+            | VolumeWork::DropSnapshot { .. }
+            | VolumeWork::BackUp { .. }
+            | VolumeWork::Revert { .. }
+            | VolumeWork::Restore { .. }
+            | VolumeWork::DropBackup { .. } => home.into_iter().collect(),
+        };
+        let until = Instant::now() + DISK_PATIENCE;
+        let mut turns = Vec::new();
+        for place in places {
+            loop {
+                let ((datastore, _), id) = (self.place_on(place)?, self.volume.id);
+                let folder = self.folder()?.to_owned();
+                let take = move || Turn::take(&datastore, &folder, id);
+                if let Some(turn) = blocking(take).await.map_err(failed)? {
+                    turns.push(turn);
+                    break;
+                }
+                if self.client.has_left() || Instant::now() >= until {
+                    return Err(Trouble::Again("an earlier job of it still goes on".to_owned()));
+                }
+                tokio::time::sleep(DISK_RETRY).await;
+            }
+        }
+        Ok(turns)
+    }
+
+    async fn carry_out(&self) -> Told {
+        match self.work {
+            VolumeWork::Snapshot { name, keep } => {
+                let work = async |disk: Option<&dyn OpenDisk>| {
+                    self.snapshot(self.made(disk)?, name, *keep).await
+                };
+                self.with_disk(&[true], work).await
+            }
+            VolumeWork::DropSnapshot { name } => {
+                let work = async |disk: Option<&dyn OpenDisk>| {
+                    self.drop_snapshot(self.made(disk)?, name).await
+                };
+                self.with_disk(&[true], work).await
+            }
+            VolumeWork::BackUp { store, name, keep } => {
+                let work = async |disk: Option<&dyn OpenDisk>| {
+                    self.back_up(self.made(disk)?, store, name, *keep).await
+                };
+                // Readers may have it.
+                self.with_disk(&[true, false], work).await
+            }
+            VolumeWork::Revert { snapshot } => {
+                let work = async |disk: Option<&dyn OpenDisk>| {
+                    self.begin_revert(self.made(disk)?, snapshot).await
+                };
+                match self.with_disk(&[true], work).await {
+                    (Ok(_), snapshots) => (self.revert(snapshot).await, snapshots),
+                    told => told,
+                }
+            }
+            VolumeWork::Restore { store, backup } => {
+                // A disk that is there stays open until the end, so that nobody else takes it.
+                let work = async |_: Option<&dyn OpenDisk>| self.restore(store, backup).await;
+                let (done, before) = self.with_disk(&[true], work).await;
+                let snapshots = if done.is_ok() { Some(Vec::new()) } else { before };
+                (done, snapshots)
+            }
+            VolumeWork::Move { to } => {
+                let work =
+                    async |disk: Option<&dyn OpenDisk>| moving::carry_out(self, disk, *to).await;
+                self.with_disk(&[false], work).await
+            }
+            VolumeWork::Verify { store, backup } => (self.verify(store, backup).await, None),
+            VolumeWork::Clear { datastore, end: _ } => (self.clear(*datastore).await, None),
+            VolumeWork::DropBackup { store, backup } => {
+                (self.drop_backup(store, backup).await, None)
+            }
+        }
+    }
+
+    /// Does `work` with the disk, if there is one, while nothing else goes on in it. `ways`: whether it is
+    /// opened for writing where no machine has it, the best first.
+    async fn with_disk(
+        &self,
+        ways: &[bool],
+        work: impl AsyncFnOnce(Option<&dyn OpenDisk>) -> Done,
+    ) -> Told {
+        let disk = match self.open(ways).await {
+            Ok(Some(disk)) => disk,
+            Ok(None) => return (work(None).await, None),
+            Err(trouble) => return (Err(trouble), None),
+        };
+        let done = match self.settle(disk.as_ref()).await {
+            Ok(()) => work(Some(disk.as_ref())).await,
+            Err(trouble) => Err(trouble),
+        };
+        let settled = self.settle(disk.as_ref()).await;
+        let snapshots = disk.snapshots().await.ok();
+        disk.close().await;
+        (done.and_then(|note| settled.map(|()| note)), snapshots)
+    }
+
+    async fn open(&self, ways: &[bool]) -> Result<Option<Box<dyn OpenDisk>>, Trouble> {
+        let is_there = self.has_disk().await?;
+        if let Some(run) = &self.run {
+            let gone = || Trouble::Again("the machine that had the disk is gone".to_owned());
+            let machine = run.machine().ok_or_else(gone)?;
+            let disk = machine.disk(self.volume.id).await.map_err(|error| {
+                // It would say so again, as of a disk with more snapshots than anybody takes.
+                let lasts = matches!(error, MonitorError::Malformed(_));
+                if lasts { failed(error) } else { again(error) }
+            })?;
+            return disk.map(Some).ok_or_else(gone);
+        }
+        if !is_there {
+            return Ok(None);
+        }
+        let until = Instant::now() + DISK_PATIENCE;
+        loop {
+            for writes in ways {
+                match self.around.hypervisor.open(&self.disk(*writes)?).await {
+                    // Who had it until now may have written or moved it.
+                    Ok(disk) => return Ok(self.has_disk().await?.then_some(disk)),
+                    Err(LaunchError::DiskInUse(_)) => {}
+                    Err(error) => return Err(failed(error)),
+                }
+            }
+            if self.client.has_left() || Instant::now() >= until {
+                return Err(Trouble::Again("its disk is in use".to_owned()));
+            }
+            tokio::time::sleep(DISK_RETRY).await;
+        }
+    }
+
+    /// An error if it was written under a higher epoch, is elsewhere by now, or has half of two
+    /// contents and is not to get another one.
+    async fn has_disk(&self) -> Result<bool, Trouble> {
+        let (home, epoch) = (self.home()?, self.volume.epoch);
+        let goal = if let VolumeWork::Move { to } = self.work { Some(*to) } else { None };
+        let mends = matches!(self.work, VolumeWork::Revert { .. } | VolumeWork::Restore { .. });
+        let look = move || {
+            refuse_later(&home, epoch)?;
+            if !mends {
+                refuse_half(&home)?;
+            }
+            match markers::moved_to(&home)? {
+                Some(other) if goal != Some(other) => {
+                    Err(io::Error::other(format!("it was moved to {other}")))
+                }
+                Some(_) | None => home.join(DISK_FILE).try_exists(),
+            }
+        };
+        blocking(look).await.map_err(failed)
+    }
+
+    /// Ends what this node, or one that died, has begun in the process that has the disk.
+    async fn settle(&self, disk: &dyn OpenDisk) -> Result<(), Trouble> {
+        let home = self.home()?;
+        let moved = blocking(move || markers::moved_to(&home)).await.map_err(failed)?.is_some();
+        let hidden = disk.hide(&[]).await;
+        let ended = disk.end_mirror(moved).await;
+        if let (VolumeWork::Move { to }, Err(MonitorError::Refused { command, .. })) =
+            (self.work, &ended)
+            && moved
+            && command == MIRROR
+        {
+            moving::take_back(self, *to).await?;
+            disk.end_mirror(false).await.map_err(failed)?;
+        }
+        ended.and(hidden).map_err(failed)
+    }
+
+    /// What fails because the machine ends is no end of the job, nor is anything once the volume was moved.
+    async fn judge(&self, why: String) -> Trouble {
+        let lost = match &self.run {
+            None => false,
+            Some(run) => {
+                let runs = matches!(*run.phase().borrow(), Phase::Running { .. });
+                match run.machine().filter(|_| runs) {
+                    Some(machine) => machine.executing().await.is_err(),
+                    None => true,
+                }
+            }
+        };
+        let moved = match (self.work, self.home()) {
+            (VolumeWork::Move { to }, Ok(home)) => {
+                let moved = blocking(move || markers::moved_to(&home)).await;
+                // What cannot be read may say so.
+                moved.map_or(true, |moved| moved == Some(*to))
+            }
+            _ => false,
+        };
+        if lost || moved { Trouble::Again(why) } else { Trouble::Failed(why) }
+    }
+
+    /// Its directory on a datastore.
+    pub fn place_on(&self, datastore: DatastoreId) -> Result<(Arc<Datastore>, PathBuf), Trouble> {
+        let folder = self.folder()?;
+        let datastore = streams::reach(self.around, datastore).map_err(again)?;
+        let directory = datastore.volume(folder, self.volume.id);
+        Ok((datastore, directory))
+    }
+
+    fn folder(&self) -> Result<&str, Trouble> {
+        match &self.volume.place {
+            VolumePlace::Disk { datastore: _, folder } => Ok(folder),
+            VolumePlace::Nfs { .. } => Err(Trouble::Failed("it is no disk".to_owned())),
+        }
+    }
+
+    /// Where its record has it.
+    pub fn home(&self) -> Result<PathBuf, Trouble> {
+        let datastore = self.volume.datastore().ok_or_else(|| "it is no disk".to_owned())?;
+        Ok(self.place_on(datastore)?.1)
+    }
+
+    fn disk(&self, writes: bool) -> Result<VolumeDisk, Trouble> {
+        Ok(VolumeDisk { volume: self.volume.clone(), directory: self.home()?, writes })
+    }
+
+    fn made<'d>(&self, disk: Option<&'d dyn OpenDisk>) -> Result<&'d dyn OpenDisk, Trouble> {
+        disk.ok_or_else(|| Trouble::Failed(self.missing()))
+    }
+
+    pub fn missing(&self) -> String {
+        match self.volume.state {
+            VolumeState::Planned => {
+                "it has no disk yet; start a container with it first".to_owned()
+            }
+            VolumeState::Ready | VolumeState::Removing => {
+                "its disk is missing; is its datastore complete?".to_owned()
+            }
+        }
+    }
+
+    /// Nothing is written to the disk meanwhile, and what is in it is whole.
+    async fn frozen<T, E: Error + 'static>(
+        &self,
+        work: impl Future<Output = Result<T, E>>,
+    ) -> Result<T, Trouble> {
+        let done = match &self.run {
+            None => work.await,
+            Some(run) => run.with_frozen(self.volume.id, work).await.map_err(failed)?,
+        };
+        done.map_err(failed)
+    }
+
+    async fn snapshot(&self, disk: &dyn OpenDisk, name: &str, keep: u16) -> Done {
+        let there = disk.snapshots().await.map_err(failed)?;
+        if !there.iter().any(|snapshot| snapshot.name == name) {
+            if self.cancelled {
+                return Err(Trouble::Failed(CANCELLED.to_owned()));
+            }
+            self.frozen(disk.take_snapshot(name)).await?;
+        }
+        let Some(own) = series(name).filter(|_| keep > 0) else { return Ok(String::new()) };
+        let mut there = disk.snapshots().await.map_err(failed)?;
+        there.retain(|snapshot| series(&snapshot.name) == Some(own));
+        let surplus = there.len().saturating_sub(usize::from(keep));
+        for old in &there[..surplus] {
+            disk.drop_snapshot(&old.name).await.map_err(failed)?;
+        }
+        Ok(String::new())
+    }
+
+    async fn drop_snapshot(&self, disk: &dyn OpenDisk, name: &str) -> Done {
+        let there = disk.snapshots().await.map_err(failed)?;
+        if self.cancelled && there.iter().any(|snapshot| snapshot.name == name) {
+            return Err(Trouble::Failed(CANCELLED.to_owned()));
+        }
+        disk.drop_snapshot(name).await.map_err(failed)?;
+        Ok(String::new())
+    }
+
+    async fn clear(&self, datastore: DatastoreId) -> Done {
+        let (datastore, directory) = self.place_on(datastore)?;
+        let home = self.volume.datastore().unwrap_or(datastore.id);
+        let clear = move || {
+            if markers::is_whole(&directory)? && !crate::volumes::twins::has_left(&directory, home)?
+            {
+                return Ok(());
+            }
+            delete(datastore.throw_away(&directory)?)
+        };
+        blocking(clear).await.map_err(failed)?;
+        Ok(String::new())
+    }
+}
+
+/// Off the thread of the streams.
+pub(crate) async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
+    tokio::task::spawn_blocking(work).await.unwrap_or_else(|panic| Err(io::Error::other(panic)))
+}

@@ -1,0 +1,166 @@
+//! A volume that goes to another datastore.
+//!
+//! ```text
+//!  the new directory, with the owner ─► a copy of the disk ─► halt, if a machine has it
+//!     ─► `moved.json` in the old one: from here on the copy is the volume
+//!     ─► `volume.json` in the new one ─► the machine goes on with the copy
+//! ```
+//! Promises: at any moment one of the two disks is the volume, and has all that was written; whoever finds the
+//! move half done can tell which. Before `moved.json` it can be given up, behind it only be finished, unless the
+//! copy breaks off before the machine has it: then the old disk is the volume again, see [`take_back`]. Only if
+//! the node and the machine both fail between `moved.json` and the end can the copy lack writes: those of the
+//! seconds since another node let the machine go on. Does not: delete the old disk. That is a job of its own.
+
+use crate::streams::volume_jobs::{CANCELLED, Done, Job, Trouble, blocking, failed};
+use crate::volumes::job_client::Client;
+use crate::volumes::markers::{MOVED_FILE, Moved, moved_to};
+use crate::volumes::{DESCRIPTION_FILE, FORMAT, OWNER_FILE, describe_in, make_directory, owner};
+use berth_model::{Bytes, DatastoreId, VolumePlace, VolumeState};
+use berth_node_base::causes::with_causes;
+use berth_node_base::files::sync_directory;
+use berth_node_datastore::Datastore;
+use berth_node_hypervisor::{DISK_FILE, OpenDisk};
+use rustix::fs::{SeekFrom, seek};
+use rustix::io::Errno;
+use std::fs::{self, File};
+use std::io::{self, Read as _};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+/// Copied in one go; who leaves is heard in between.
+const STEP: u64 = 64 << 20;
+
+/// `disk`: `None` if there is none yet. One that a machine has goes on with the copy when it is settled.
+pub(crate) async fn carry_out(job: &Job<'_>, disk: Option<&dyn OpenDisk>, to: DatastoreId) -> Done {
+    let home = job.home()?;
+    let old = home.clone();
+    let is_decided = blocking(move || moved_to(&old)).await.map_err(failed)?.is_some();
+    if job.cancelled && !is_decided {
+        return Err(Trouble::Failed(CANCELLED.to_owned()));
+    }
+    let (datastore, target) = job.place_on(to)?;
+    if !is_decided {
+        if disk.is_none() && job.volume.state != VolumeState::Planned {
+            return Err(Trouble::Failed(job.missing()));
+        }
+        let (old, new) = (home.clone(), target.clone());
+        blocking(move || begin(&datastore, &old, &new)).await.map_err(failed)?;
+        if let Some(disk) = disk {
+            fill(job, disk, home.join(DISK_FILE), target.join(DISK_FILE)).await?;
+        }
+        let new = target.clone();
+        let decide = move || {
+            // Fails if somebody took the copy for a leftover.
+            sync_directory(&new)?;
+            make_directory(&home)?;
+            FORMAT.write(&home.join(MOVED_FILE), &Moved { to }, true)
+        };
+        blocking(decide).await.map_err(failed)?;
+    }
+    let mut volume = job.volume.clone();
+    if let VolumePlace::Disk { datastore, folder: _ } = &mut volume.place {
+        *datastore = to;
+    }
+    blocking(move || describe_in(&target, volume)).await.map_err(failed)?;
+    Ok(String::new())
+}
+
+/// For a machine that still has the old disk, and whose copy is not complete.
+pub(crate) async fn take_back(job: &Job<'_>, to: DatastoreId) -> Result<(), Trouble> {
+    let home = job.home()?;
+    let decide = move || {
+        fs::remove_file(home.join(MOVED_FILE))?;
+        sync_directory(&home)
+    };
+    blocking(decide).await.map_err(failed)?;
+    let described = job.place_on(to).map(|(_, target)| target.join(DESCRIPTION_FILE));
+    // With this it would be taken for a volume, and not be cleared away. Its datastore may be what failed.
+    if let Ok(described) = described
+        && let Err(error) = blocking(move || fs::remove_file(described)).await
+    {
+        tracing::warn!(volume = %job.volume.id, %error, "a copy that broke off may be left");
+    }
+    Ok(())
+}
+
+/// Makes the directory anew, unless a volume is there.
+fn begin(datastore: &Datastore, old: &Path, new: &Path) -> io::Result<()> {
+    if new.join(DESCRIPTION_FILE).try_exists()? && moved_to(new)?.is_none() {
+        let new = new.display();
+        let text = format!("something lies at {new} already; adopt or delete it");
+        return Err(io::Error::other(text));
+    }
+    crate::volumes::delete(datastore.throw_away(new)?)?;
+    make_directory(new)?;
+    match owner(old)? {
+        Some(owner) => FORMAT.write(&new.join(OWNER_FILE), &owner, true),
+        None => Ok(()),
+    }
+}
+
+/// Afterwards both disks are the same, and stay so until the machine that has it, if one has, is let go on.
+async fn fill(
+    job: &Job<'_>,
+    disk: &dyn OpenDisk,
+    from: PathBuf,
+    copy: PathBuf,
+) -> Result<(), Trouble> {
+    let client = job.client;
+    if job.run.is_none() {
+        // It is open, so nobody writes it.
+        return copy_file(from, copy, client).await.map_err(Trouble::Failed);
+    }
+    let snapshots = disk.snapshots().await.map_err(failed)?;
+    if !snapshots.is_empty() {
+        let names: Vec<&str> = snapshots.iter().map(|snapshot| snapshot.name.as_str()).collect();
+        let names = names.join(", ");
+        let why = format!("its snapshots {names} move only while no container has it");
+        return Err(Trouble::Failed(why));
+    }
+    let tell = |done: Bytes, all: Bytes| client.tell(done, all);
+    let mirroring = async { disk.mirror(&copy, &tell).await.map_err(|error| with_causes(&error)) };
+    client.while_there(mirroring).await?;
+    // So that no guest stands still for it.
+    blocking(move || File::open(copy)?.sync_all()).await.map_err(failed)?;
+    disk.halt().await.map_err(failed)
+}
+
+/// Copies all but holes.
+async fn copy_file(from: PathBuf, to: PathBuf, client: &Client) -> Result<(), String> {
+    let shown = to.display().to_string();
+    let failed = |error: io::Error| format!("cannot copy its disk to {shown}: {error}");
+    let open = move || {
+        let (from, to) = (File::open(from)?, File::create_new(to)?);
+        let size = from.metadata()?.len();
+        to.set_len(size)?;
+        Ok((Arc::new((from, to)), size))
+    };
+    let (files, size) = blocking(open).await.map_err(failed)?;
+    let copying = async {
+        let mut at = 0;
+        while at < size {
+            let files = files.clone();
+            at = blocking(move || copy_next(&files.0, &files.1, at, size)).await.map_err(failed)?;
+            client.tell(Bytes(at), Bytes(size));
+        }
+        blocking(move || files.1.sync_all()).await.map_err(failed)
+    };
+    client.while_there(copying).await
+}
+
+/// Copies the next data from `at` on; answers up to where the copy is the same then.
+fn copy_next(from: &File, mut to: &File, at: u64, size: u64) -> io::Result<u64> {
+    let start = match seek(from, SeekFrom::Data(at)) {
+        // The rest is a hole.
+        Err(Errno::NXIO) => return Ok(size),
+        start => start?,
+    };
+    let end = seek(from, SeekFrom::Hole(start))?.min(start + STEP);
+    seek(from, SeekFrom::Start(start))?;
+    seek(to, SeekFrom::Start(start))?;
+    let copied = io::copy(&mut from.take(end - start), &mut to)?;
+    if copied < end - start {
+        return Err(io::ErrorKind::UnexpectedEof.into());
+    }
+    Ok(end)
+}

@@ -1,0 +1,82 @@
+//! A disk that gets back what one of its snapshots holds.
+//!
+//! QEMU writes over the disk's own tables for that, and whoever loses its power or its program
+//! meanwhile may leave half of each. The snapshot is whole all the while, so it can be done again.
+//! `reverting.json` beside the disk tells that it was begun: from there on a job that is cancelled
+//! goes on to its end, too, and nobody mounts or copies the disk before it is whole again.
+
+use super::{CANCELLED, Done, Job, Trouble, again, blocking, failed};
+use crate::volumes::FORMAT;
+use crate::volumes::markers::{BEGUN_FILE, Begun, begun, half};
+use berth_node_base::causes::with_causes;
+use berth_node_base::files::sync_directory;
+use berth_node_base::qcow2;
+use berth_node_hypervisor::qemu::{number_of, revert};
+use berth_node_hypervisor::{LaunchError, OpenDisk};
+use std::fs;
+use std::io;
+use std::path::Path;
+
+/// It is whole.
+pub(super) fn end(directory: &Path) -> io::Result<()> {
+    match fs::remove_file(directory.join(BEGUN_FILE)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        removed => removed.and_then(|()| sync_directory(directory)),
+    }
+}
+
+impl Job<'_> {
+    /// With marks in it a disk cannot be reverted.
+    pub(super) async fn begin_revert(&self, disk: &dyn OpenDisk, snapshot: &str) -> Done {
+        if self.cancelled && !self.has_begun(snapshot).await? {
+            return Err(Trouble::Failed(CANCELLED.to_owned()));
+        }
+        let marks: Vec<String> = disk.marks().await.map_err(failed)?.into_keys().collect();
+        disk.hide(&marks).await.map_err(failed)?;
+        Ok(String::new())
+    }
+
+    /// Whether an earlier attempt may have changed the disk.
+    async fn has_begun(&self, snapshot: &str) -> Result<bool, Trouble> {
+        let home = self.home()?;
+        let begun = blocking(move || begun(&home)).await.map_err(failed)?;
+        Ok(begun.is_some_and(|begun| begun.snapshot == snapshot))
+    }
+
+    pub(super) async fn revert(&self, snapshot: &str) -> Done {
+        let (home, path, tool) = (self.home()?, self.disk(true)?.path(), &self.around.image_tool);
+        let looked_at = path.clone();
+        blocking(move || qcow2::header(&looked_at).map(drop)).await.map_err(failed)?;
+        let number = number_of(tool, &path, snapshot).await;
+        let number =
+            number.map_err(|error| if is_held(&error) { again(error) } else { failed(error) })?;
+        let (directory, next) = (home.clone(), Begun { snapshot: snapshot.to_owned() });
+        let begin = move || {
+            let had_begun = begun(&directory)?.is_some();
+            FORMAT.write(&directory.join(BEGUN_FILE), &next, true)?;
+            Ok(had_begun)
+        };
+        let had_begun = blocking(begin).await.map_err(failed)?;
+        let reverted = revert(tool, &path, &number).await;
+        // What an earlier node began may still be at it. Anybody else who has the disk leaves it as
+        // it was, and then this can still be cancelled.
+        let is_whole = match &reverted {
+            Ok(()) => true,
+            Err(error) => is_held(error) && !had_begun,
+        };
+        if is_whole {
+            blocking(move || end(&home)).await.map_err(again)?;
+        }
+        match reverted {
+            Ok(()) => Ok(String::new()),
+            Err(error) if is_held(&error) => Err(again(error)),
+            Err(error) => {
+                Err(Trouble::Failed(format!("{}; {}", with_causes(&error), half(snapshot))))
+            }
+        }
+    }
+}
+
+fn is_held(error: &LaunchError) -> bool {
+    matches!(error, LaunchError::DiskInUse(_))
+}

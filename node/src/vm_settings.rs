@@ -1,0 +1,78 @@
+//! The settings of one run. The node saves them in `<run>/<id>/<epoch>/settings.json` before it
+//! starts the VM. The keeper and a restarted node read them from there.
+
+use berth_model::{ContainerId, Epoch, RunOrder};
+use berth_node_base::json_file::JsonFormat;
+use berth_node_hypervisor::{LaunchPlan, VolumeDisk};
+use serde::{Deserialize, Serialize};
+use std::io;
+use std::path::{Path, PathBuf};
+
+/// The format of every record of a run.
+pub(crate) const FORMAT: JsonFormat = JsonFormat(2);
+const SETTINGS_FILE: &str = "settings.json";
+
+/// One run of a container VM on this host.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VmSettings {
+    pub container: ContainerId,
+    pub epoch: Epoch,
+    pub order: RunOrder,
+    /// `<datastore>/containers/<id>`.
+    pub directory: PathBuf,
+    /// That of a container VM whose disk is served and whose process is not run; then `directory` is
+    /// this run's own.
+    #[serde(default)]
+    pub visits: Option<PathBuf>,
+    /// The image's base disk, on any datastore that the host reaches.
+    pub base: PathBuf,
+    /// `<run>/<id>/<epoch>`.
+    pub run_directory: PathBuf,
+    #[serde(default)]
+    pub volumes: Vec<VolumeDisk>,
+}
+
+impl VmSettings {
+    /// What the hypervisor is told.
+    pub fn plan(&self) -> LaunchPlan {
+        let spec = &self.order.spec;
+        // `<datastore>/containers/<id>`: two levels up.
+        let home = self.visits.as_ref().unwrap_or(&self.directory);
+        let datastore = home.parent().and_then(|path| path.parent());
+        LaunchPlan {
+            container: self.container,
+            epoch: self.epoch,
+            vcpus: spec.demand.vcpus(),
+            memory: spec.demand.memory_class(),
+            cpu_model: self.order.cpu_model.clone(),
+            datastore: datastore.unwrap_or(home).to_owned(),
+            base: self.base.clone(),
+            delta: home.join("delta.qcow2"),
+            delta_size: spec.demand.disk,
+            log: crate::output::log_path(&self.directory, self.epoch),
+            run_directory: self.run_directory.clone(),
+            network: spec.network.kind(),
+            numa: self.order.numa.clone(),
+            spec: spec.clone(),
+            volumes: self.volumes.clone(),
+        }
+    }
+}
+
+pub(crate) fn settings_path(run_directory: &Path) -> PathBuf {
+    run_directory.join(SETTINGS_FILE)
+}
+
+/// Of one run; `None` before they are saved. Blocks.
+pub(crate) fn read_settings(run_directory: &Path) -> io::Result<Option<VmSettings>> {
+    FORMAT.read(&settings_path(run_directory))
+}
+
+pub(crate) fn save_settings(settings: &VmSettings) -> io::Result<()> {
+    std::fs::create_dir_all(&settings.run_directory)?;
+    std::fs::create_dir_all(&settings.directory)?;
+    if let Some(home) = &settings.visits {
+        std::fs::create_dir_all(home)?;
+    }
+    FORMAT.write(&settings.run_directory.join(SETTINGS_FILE), settings, false)
+}

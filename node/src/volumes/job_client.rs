@@ -1,0 +1,61 @@
+//! Who asked for a job: hears how far it is, and may leave at any moment.
+
+use berth_model::Bytes;
+use tokio::sync::watch;
+
+/// Whoever asked for the work.
+pub struct Client {
+    told: watch::Sender<(Bytes, Bytes)>,
+    left: watch::Receiver<bool>,
+}
+
+impl Client {
+    /// With what it is told, and the word that it has left.
+    pub fn new() -> (Client, watch::Receiver<(Bytes, Bytes)>, watch::Sender<bool>) {
+        let (told, progress) = watch::channel((Bytes::ZERO, Bytes::ZERO));
+        let (leave, left) = watch::channel(false);
+        (Client { told, left }, progress, leave)
+    }
+
+    /// One that never leaves.
+    #[cfg(test)]
+    pub fn patient() -> Client {
+        Client::new().0
+    }
+
+    pub fn tell(&self, done: Bytes, all: Bytes) {
+        let permille =
+            |(done, all): (Bytes, Bytes)| u128::from(done.0) * 1000 / u128::from(all.0.max(1));
+        self.told.send_if_modified(|told| {
+            let news = permille(*told) != permille((done, all));
+            *told = (done, all);
+            news
+        });
+    }
+
+    /// `work`, or an error as soon as the client has left. For what takes long and can be dropped at any
+    /// point; nothing else is ever dropped.
+    pub async fn while_there<T>(
+        &self,
+        work: impl Future<Output = Result<T, String>>,
+    ) -> Result<T, String> {
+        tokio::select! {
+            biased;
+            () = self.leaves() => Err("who asked for it has left".to_owned()),
+            done = work => done,
+        }
+    }
+
+    async fn leaves(&self) {
+        let mut left = self.left.clone();
+        let has_left = left.wait_for(|left| *left).await.is_ok();
+        if !has_left {
+            // Nobody is there who could say it.
+            std::future::pending::<()>().await;
+        }
+    }
+
+    pub(crate) fn has_left(&self) -> bool {
+        *self.left.borrow()
+    }
+}

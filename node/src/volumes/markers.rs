@@ -1,0 +1,53 @@
+//! Files in a volume's directory that record a move or an unfinished revert. A VM must not use
+//! the disk while one of them exists.
+
+use super::{DESCRIPTION_FILE, FORMAT};
+use berth_model::DatastoreId;
+use berth_node_hypervisor::DISK_FILE;
+use serde::{Deserialize, Serialize};
+use std::io;
+use std::path::Path;
+
+pub const MOVED_FILE: &str = "moved.json";
+
+#[derive(Serialize, Deserialize)]
+pub struct Moved {
+    pub to: DatastoreId,
+}
+
+/// Where the volume is that this directory had.
+pub fn moved_to(directory: &Path) -> io::Result<Option<DatastoreId>> {
+    Ok(FORMAT.read::<Moved>(&directory.join(MOVED_FILE))?.map(|moved| moved.to))
+}
+
+/// Whether a directory has a volume, not what a move left of one.
+pub fn is_whole(directory: &Path) -> io::Result<bool> {
+    Ok(directory.join(DESCRIPTION_FILE).try_exists()?
+        && directory.join(DISK_FILE).try_exists()?
+        && moved_to(directory)?.is_none())
+}
+
+pub const BEGUN_FILE: &str = "reverting.json";
+
+#[derive(Serialize, Deserialize)]
+pub struct Begun {
+    pub snapshot: String,
+}
+
+/// An error if the disk in this directory may have half of two contents.
+pub fn refuse_half(directory: &Path) -> io::Result<()> {
+    match begun(directory)? {
+        None => Ok(()),
+        Some(Begun { snapshot }) => Err(io::Error::other(half(&snapshot))),
+    }
+}
+
+pub fn begun(directory: &Path) -> io::Result<Option<Begun>> {
+    FORMAT.read(&directory.join(BEGUN_FILE))
+}
+
+pub fn half(snapshot: &str) -> String {
+    format!(
+        "it is half way back to its snapshot {snapshot}; restore it again, from any snapshot or backup"
+    )
+}

@@ -1,0 +1,238 @@
+//! Volumes on datastores: where the disks of a run lie, and whose they are.
+//!
+//! ```text
+//! <datastore>/volumes/<folder>/<volume id>/volume.json    what it is, written before it has a disk
+//!                                          volume.qcow2   its disk, made by the hypervisor
+//!                                          owner.json     who wrote it last, and under which epoch of it
+//!                                          moved.json     where it is now, see `markers`
+//!                                          leaving        where a migration copied it, see `twins`
+//!                                          reverting.json it is half way back to a snapshot, see `work`
+//!                              <volume id>.lock            whose turn it is, see `turn`
+//! ```
+//!
+//! Promises: what was written under a higher epoch is neither mounted nor deleted, nor is anything
+//! mounted that is half way back to a snapshot; such a directory can be moved or copied as it is,
+//! and tells another cell all that it needs to adopt the volume. Does not: keep two machines from
+//! one disk at once. That does its image lock, which is held when an owner is written. Blocks on
+//! datastores.
+
+pub mod job_client;
+pub mod backups;
+pub(crate) mod markers;
+pub(crate) mod turn;
+pub mod twins;
+
+use berth_model::volume::Mount;
+use berth_model::{
+    ContainerId, ContainerSpec, Epoch, Volume, VolumeId, VolumeMount, VolumePlace, VolumeState,
+};
+use berth_node_base::files::sync_directory;
+use berth_node_base::json_file::JsonFormat;
+use berth_node_base::qcow2;
+use berth_node_datastore::{Datastore, Reached};
+use berth_node_hypervisor::{DISK_FILE, LaunchError, VolumeDisk};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+use turn::Turn;
+
+pub(crate) const FORMAT: JsonFormat = JsonFormat(1);
+pub(crate) const DESCRIPTION_FILE: &str = "volume.json";
+pub(crate) const OWNER_FILE: &str = "owner.json";
+
+#[derive(Serialize, Deserialize)]
+struct Description {
+    volume: Volume,
+}
+
+/// Nobody decides by the container; it is for people.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Owner {
+    volume_epoch: Epoch,
+    container: ContainerId,
+    epoch: Epoch,
+}
+
+/// Each disk volume of `spec` once, in the order of ids; an error names the volume whose datastore this host
+/// does not reach.
+pub fn disks(reached: &Reached, spec: &ContainerSpec) -> Result<Vec<VolumeDisk>, String> {
+    let mut disks = BTreeMap::new();
+    for mount in spec.mounts() {
+        let Mount::Volume(VolumeMount { volume: id, read_only, found, .. }) = mount else {
+            continue;
+        };
+        let volume = *found.ok_or_else(|| format!("the cell does not know {id}"))?;
+        let VolumePlace::Disk { datastore, folder } = &volume.place else { continue };
+        let Some(reached) = reached.get(datastore) else {
+            let name = &volume.name;
+            return Err(format!("this host does not reach {datastore}, where volume {name} is"));
+        };
+        let directory = reached.volume(folder, id);
+        let disk = disks.entry(id).or_insert(VolumeDisk { volume, directory, writes: false });
+        disk.writes |= !read_only;
+    }
+    Ok(disks.into_values().collect())
+}
+
+/// Writes each `volume.json` that is not there. Where there should be a disk already, nothing is made.
+pub fn describe(disks: &[VolumeDisk]) -> Result<(), LaunchError> {
+    for disk in disks.iter().filter(|disk| disk.volume.state == VolumeState::Planned) {
+        begin(disk).map_err(LaunchError::io("describe the volume in", &disk.directory))?;
+    }
+    Ok(())
+}
+
+pub(crate) fn begin(disk: &VolumeDisk) -> io::Result<()> {
+    if disk.directory.join(DESCRIPTION_FILE).try_exists()? {
+        return Ok(());
+    }
+    make_directory(&disk.directory)?;
+    describe_in(&disk.directory, disk.volume.clone())
+}
+
+pub(crate) fn make_directory(directory: &Path) -> io::Result<()> {
+    fs::create_dir_all(directory)?;
+    // A loss of power must not take the names above it either: those of the volume and of its folder.
+    directory.ancestors().skip(1).take(2).try_for_each(sync_directory)
+}
+
+/// Without what is being done to it.
+pub(crate) fn describe_in(directory: &Path, volume: Volume) -> io::Result<()> {
+    let volume = Volume { snapshots: Vec::new(), backups: BTreeMap::new(), job: None, ..volume };
+    FORMAT.write(&directory.join(DESCRIPTION_FILE), &Description { volume }, true)
+}
+
+/// Before the guest mounts them: writes each owner file, or says which volume was written under a higher
+/// epoch since, or moved. Readers only look.
+pub fn claim(disks: &[VolumeDisk], container: ContainerId, epoch: Epoch) -> Result<(), String> {
+    for disk in disks {
+        let Volume { name, epoch: volume_epoch, .. } = &disk.volume;
+        let failed = |error: io::Error| format!("volume {name}: {error}");
+        refuse_later(&disk.directory, *volume_epoch).map_err(failed)?;
+        markers::refuse_half(&disk.directory).map_err(failed)?;
+        if markers::moved_to(&disk.directory).map_err(failed)?.is_some() {
+            return Err(format!("volume {name} was moved a moment ago; start it again"));
+        }
+        if disk.writes {
+            let owner = Owner { volume_epoch: *volume_epoch, container, epoch };
+            FORMAT.write(&disk.directory.join(OWNER_FILE), &owner, true).map_err(failed)?;
+        }
+    }
+    Ok(())
+}
+
+/// Takes a volume out of its folder; answers where it is to be deleted, if it was there.
+pub fn remove(
+    datastore: &Datastore,
+    folder: &str,
+    id: VolumeId,
+    epoch: Epoch,
+) -> io::Result<Option<PathBuf>> {
+    // An attempt at its last job that nobody wants any more may not have heard of that.
+    let turn = Turn::take(datastore, folder, id)?;
+    let turn = turn.ok_or_else(|| io::Error::other("a job of it still goes on"))?;
+    let directory = datastore.volume(folder, id);
+    refuse_later(&directory, epoch)?;
+    let grave = datastore.throw_away(&directory)?;
+    turn.end();
+    Ok(grave)
+}
+
+/// What [`Datastore::throw_away`] left.
+pub fn delete(grave: Option<PathBuf>) -> io::Result<()> {
+    match grave.map(fs::remove_dir_all) {
+        // A node that starts sweeps what it finds in the trash.
+        Some(Err(error)) if error.kind() != io::ErrorKind::NotFound => Err(error),
+        Some(_) | None => Ok(()),
+    }
+}
+
+/// Those in the directory whose names are `meant`. Whoever made one may take it away at the same time.
+pub(crate) fn remove_files(directory: &Path, meant: impl Fn(&str) -> bool) -> io::Result<()> {
+    let entries = match fs::read_dir(directory) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        entries => entries?,
+    };
+    for entry in entries {
+        let entry = entry?;
+        if meant(&entry.file_name().to_string_lossy()) {
+            match fs::remove_file(entry.path()) {
+                Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+                Ok(()) | Err(_) => {}
+            }
+        }
+    }
+    Ok(())
+}
+
+/// An error if it was written under a higher epoch than this.
+pub(crate) fn refuse_later(directory: &Path, epoch: Epoch) -> io::Result<()> {
+    match owner(directory)?.filter(|owner| owner.volume_epoch > epoch) {
+        None => Ok(()),
+        Some(Owner { volume_epoch, container, .. }) => Err(io::Error::other(format!(
+            "its disk was written under epoch {} since, by container {}, and this is epoch {}; does \
+             another cell have it?",
+            volume_epoch.0,
+            container.short(),
+            epoch.0
+        ))),
+    }
+}
+
+pub(crate) fn owner(directory: &Path) -> io::Result<Option<Owner>> {
+    let path = directory.join(OWNER_FILE);
+    FORMAT.read(&path).map_err(|error| {
+        io::Error::new(error.kind(), format!("cannot read {}: {error}", path.display()))
+    })
+}
+
+/// All volumes that lie in a folder, as they are now: one may have been moved, grown and written since it was
+/// described. Those without a disk are left out, those that were moved, and what cannot be read, which is
+/// logged.
+pub fn find(datastore: &Datastore, folder: &str) -> io::Result<Vec<Volume>> {
+    let entries = match fs::read_dir(datastore.volumes(folder)) {
+        Ok(entries) => entries,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+        Err(error) => return Err(error),
+    };
+    let mut volumes = Vec::new();
+    for entry in entries {
+        let name = entry?.file_name();
+        let Some(id) = name.to_str().and_then(|name| name.parse().ok()) else { continue };
+        match look_at(datastore, folder, id) {
+            Ok(volume) => volumes.extend(volume),
+            Err(error) => {
+                let datastore = &datastore.name;
+                tracing::warn!(datastore, folder, volume = %id, %error, "a volume is left out");
+            }
+        }
+    }
+    volumes.sort_by_key(|volume| volume.id);
+    Ok(volumes)
+}
+
+/// `None` if it is half made, or is elsewhere.
+fn look_at(datastore: &Datastore, folder: &str, id: VolumeId) -> io::Result<Option<Volume>> {
+    let directory = datastore.volume(folder, id);
+    let Some(Description { volume }) = FORMAT.read(&directory.join(DESCRIPTION_FILE))? else {
+        return Ok(None);
+    };
+    if markers::moved_to(&directory)?.is_some() {
+        return Ok(None);
+    }
+    let disk = match qcow2::header(&directory.join(DISK_FILE)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        disk => disk?,
+    };
+    if !disk.stands_alone {
+        return Err(io::Error::other("its disk stands on another, which is not here"));
+    }
+    let epoch = owner(&directory)?.map_or(volume.epoch, |owner| owner.volume_epoch);
+    let place = VolumePlace::Disk { datastore: datastore.id, folder: folder.to_owned() };
+    Ok(Some(Volume { id, place, size: disk.size, epoch, state: VolumeState::Ready, ..volume }))
+}
+
+#[cfg(test)]
+mod tests;

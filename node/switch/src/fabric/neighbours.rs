@@ -1,0 +1,160 @@
+//! IPv6 on networks of ours: each address has an IPv4 address at its end, and who has the one has
+//! the other. Who has which MAC is asked in packets there, and answered here. Pure.
+//!
+//! Promises: no guest hears what another says of MACs, routers or prefixes. Does not: carry what is
+//! for groups; nothing needs it but such questions.
+
+use super::heads::{Head, ICMPV6, Kind};
+use super::{Lost, frames};
+use berth_model::network::{Network, Nic};
+use smoltcp::phy::ChecksumCapabilities;
+use smoltcp::wire::{
+    EthernetAddress, Icmpv6Packet, Icmpv6Repr, IpProtocol, Ipv6Packet, Ipv6Repr,
+    NdiscNeighborFlags, NdiscRepr,
+};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+/// Where a packet says what follows its head; where a solicitation has its type, and the address
+/// that it asks for.
+const NEXT: usize = 6;
+const KIND: usize = 40;
+const TARGET: usize = 48;
+const SOLICITATION: u8 = 135;
+/// What came over a router has less.
+const HOP_LIMIT: u8 = 255;
+
+/// Whose packet it is, if it is one that others may get. What tells of neighbours and routers is
+/// none, nor what could hide it.
+pub fn source6(network: &Network, packet: &[u8]) -> Result<Ipv4Addr, Lost> {
+    let subnet = network.subnet6.ok_or(Lost::Receiver)?;
+    let head = Head::read(packet).ok_or(Lost::Malformed)?;
+    match head.kind {
+        Kind::Ports { .. } | Kind::Ping | Kind::Notice | Kind::Rest => {}
+        Kind::Discovery | Kind::Other => return Err(Lost::Receiver),
+    }
+    match head.from {
+        IpAddr::V6(from) => subnet.whose(from).ok_or(Lost::Address),
+        IpAddr::V4(_) => Err(Lost::Malformed),
+    }
+}
+
+/// Whether a packet tells of neighbours and routers, or asks.
+pub fn is_discovery(packet: &[u8]) -> bool {
+    Head::read(packet).is_some_and(|head| head.kind == Kind::Discovery)
+}
+
+/// The answer to a NIC's neighbour solicitation, as it goes back there.
+pub fn answer6(
+    nic: &Nic,
+    network: &Network,
+    packet: &[u8],
+    mac_of: impl Fn(Ipv4Addr) -> Option<[u8; 6]>,
+) -> Result<Vec<u8>, Lost> {
+    let subnet = network.subnet6.ok_or(Lost::Receiver)?;
+    let head = Ipv6Packet::new_checked(packet).map_err(|_| Lost::Malformed)?;
+    if (packet.get(NEXT), packet.get(KIND)) != (Some(&ICMPV6), Some(&SOLICITATION)) {
+        return Err(Lost::Receiver);
+    }
+    let target = packet.get(TARGET..).and_then(|rest| rest.first_chunk::<16>());
+    let target = Ipv6Addr::from(*target.ok_or(Lost::Malformed)?);
+    if head.hop_limit() != HOP_LIMIT {
+        return Err(Lost::Malformed);
+    }
+    // Also the search for another with its own address, which comes from `::`: there is none, and
+    // no answer says so.
+    let asker = head.src_addr();
+    if subnet.whose(asker) != Some(nic.address) && !asker.is_unicast_link_local() {
+        return Err(Lost::Address);
+    }
+    let wanted = subnet.whose(target).filter(|wanted| *wanted != nic.address);
+    let mac = EthernetAddress(wanted.and_then(mac_of).ok_or(Lost::Receiver)?);
+    let said = Icmpv6Repr::Ndisc(NdiscRepr::NeighborAdvert {
+        flags: NdiscNeighborFlags::SOLICITED | NdiscNeighborFlags::OVERRIDE,
+        target_addr: target,
+        lladdr: Some(mac.into()),
+    });
+    let around = Ipv6Repr {
+        src_addr: target,
+        dst_addr: asker,
+        next_header: IpProtocol::Icmpv6,
+        payload_len: said.buffer_len(),
+        hop_limit: HOP_LIMIT,
+    };
+    let mut bytes = vec![0; around.buffer_len() + said.buffer_len()];
+    let mut answer = Ipv6Packet::new_unchecked(bytes.as_mut_slice());
+    around.emit(&mut answer);
+    let mut message = Icmpv6Packet::new_unchecked(answer.payload_mut());
+    said.emit(&target, &asker, &mut message, &ChecksumCapabilities::default());
+    Ok(frames::tagged(&frames::framed(&bytes, mac.0, nic.mac), nic.slot))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fabric::tests::{address, nic, told};
+    use berth_model::network::mac_of;
+
+    fn network() -> Network {
+        Network { subnet6: Some("fd00:1::/64".parse().unwrap()), ..told(1, None) }
+    }
+
+    fn of(last: u8) -> Ipv6Addr {
+        network().subnet6.unwrap().of(address(last))
+    }
+
+    /// A solicitation, and its type.
+    fn ask(from: Ipv6Addr, target: Ipv6Addr, kind: u8) -> Vec<u8> {
+        let group = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 1, 0xff00, 1);
+        let mut packet = vec![0x60, 0, 0, 0, 0, 24, 58, HOP_LIMIT];
+        packet.extend([from, group].map(|address| address.octets()).concat());
+        packet.extend([kind, 0, 0, 0, 0, 0, 0, 0]);
+        packet.extend(target.octets());
+        packet
+    }
+
+    #[test]
+    fn a_solicitation_is_answered_with_the_mac_of_who_has_the_address() {
+        let (network, nic) = (network(), nic(1, 2, 3));
+        let answer = |packet: &[u8]| {
+            let there = |wanted: Ipv4Addr| (wanted == address(7)).then(|| mac_of(wanted));
+            answer6(&nic, &network, packet, there)
+        };
+        let link_local = "fe80::1".parse().unwrap();
+        for from in [of(2), link_local] {
+            let answer = answer(&ask(from, of(7), SOLICITATION)).unwrap();
+            assert_eq!(answer[..12], [nic.mac, mac_of(address(7))].concat());
+            // Behind the tag of slot 3.
+            assert_eq!(answer[12..18], [0x81, 0, 0, 3, 0x86, 0xdd]);
+            let packet = Ipv6Packet::new_checked(&answer[18..]).unwrap();
+            assert_eq!((packet.src_addr(), packet.dst_addr()), (of(7), from));
+            let message = Icmpv6Packet::new_checked(packet.payload()).unwrap();
+            assert!(message.verify_checksum(&of(7), &from));
+            assert_eq!(message.target_addr(), of(7));
+            assert_eq!(message.payload(), [&[2, 1][..], &mac_of(address(7))].concat());
+        }
+        for (packet, lost) in [
+            (ask(of(2), of(8), SOLICITATION), Lost::Receiver),
+            (ask(of(2), of(2), SOLICITATION), Lost::Receiver),
+            (ask(of(3), of(7), SOLICITATION), Lost::Address),
+            (ask(Ipv6Addr::UNSPECIFIED, of(7), SOLICITATION), Lost::Address),
+            (ask(of(2), of(7), 136), Lost::Receiver),
+        ] {
+            assert_eq!(answer(&packet), Err(lost));
+        }
+    }
+
+    #[test]
+    fn others_get_no_word_of_neighbours_and_only_true_senders() {
+        let sent = |from: Ipv6Addr, next: u8| {
+            let mut packet = ask(from, of(7), 134);
+            packet[6] = next;
+            source6(&network(), &packet)
+        };
+        assert_eq!(sent(of(2), 6), Ok(address(2)));
+        assert_eq!(sent("fe80::1".parse().unwrap(), 6), Err(Lost::Address));
+        assert_eq!(sent(of(2), 58), Err(Lost::Receiver));
+        // Options before the head of ICMP.
+        assert_eq!(sent(of(2), 60), Err(Lost::Receiver));
+        assert_eq!(source6(&told(1, None), &ask(of(2), of(7), 128)), Err(Lost::Receiver));
+    }
+}

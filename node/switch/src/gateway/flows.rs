@@ -1,0 +1,220 @@
+//! Which conversations of guests go on, and who has them.
+//!
+//! Promises: a packet reaches the one who has its conversation or nobody; no machine holds more
+//! than its share; what a guest that is gone had open ends; whose guest is on another host than
+//! before is told, so that it can be said there.
+
+use super::budget::{Account, Budget, Payer, Room, Share};
+use super::fragments;
+use super::packets::{Flow, Kind};
+use crate::fabric::{Fabric, Way};
+use crate::wires::Wires;
+use berth_model::NetworkId;
+use berth_model::network::SwitchAddress;
+use std::collections::BTreeMap;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use tokio::sync::mpsc;
+use tokio::time::Instant;
+
+/// Pairs of ends of one address that speak UDP, and pings.
+const PAIRS_MAX: usize = 1024;
+/// Packets of a conversation that nobody has looked at yet: a window of TCP and some more.
+const WAITING_MAX: usize = 256;
+
+/// A guest's address, and what it speaks.
+type Holder = (Kind, NetworkId, Ipv4Addr);
+/// The guest's, and the other.
+type Ends = (SocketAddr, SocketAddr);
+
+pub struct Flows {
+    wires: Arc<Wires>,
+    budget: Budget,
+    open: Mutex<BTreeMap<Holder, Guest>>,
+}
+
+struct Guest {
+    /// Its host, if that is another.
+    at: Option<SwitchAddress>,
+    flows: BTreeMap<Ends, Open>,
+}
+
+struct Open {
+    packets: mpsc::Sender<Waiting>,
+    account: Arc<Account>,
+    used: Instant,
+}
+
+struct Waiting {
+    packet: Vec<u8>,
+    _share: Share,
+}
+
+/// The gateway's end of a flow. It is over when this is dropped.
+pub struct Conversation {
+    pub flow: Flow,
+    pub room: Room,
+    flows: Arc<Flows>,
+    packets: mpsc::Receiver<Waiting>,
+}
+
+impl Flows {
+    pub fn new(wires: Arc<Wires>) -> Arc<Flows> {
+        Arc::new(Flows { wires, budget: Budget::new(), open: Mutex::default() })
+    }
+
+    pub fn wires(&self) -> &Arc<Wires> {
+        &self.wires
+    }
+
+    /// Gives a guest's packet to whoever has its flow; `false` if nobody does.
+    pub fn hand(&self, flow: &Flow, packet: &[u8]) -> bool {
+        let mut open = self.lock();
+        let of_guest = open.get_mut(&holder(flow));
+        let Some(found) = of_guest.and_then(|guest| guest.flows.get_mut(&ends(flow))) else {
+            return false;
+        };
+        found.used = Instant::now();
+        if found.packets.is_closed() {
+            return false;
+        }
+        // What finds no room is lost, and whoever minds sends it again.
+        if let Some(share) = found.account.hold(packet.len()) {
+            let _lost = found.packets.try_send(Waiting { packet: packet.to_vec(), _share: share });
+        }
+        true
+    }
+
+    /// `None`: somebody has the flow, or the machine has nothing left for one more. Of other kinds
+    /// than TCP the least used one gives way.
+    pub fn open(self: &Arc<Self>, flow: Flow) -> Option<Conversation> {
+        let way = self.wires.fabric().way_to(flow.network, flow.holder()).map(|(way, _)| way);
+        let account = self.budget.account(payer(&flow, way.as_ref()));
+        let mut open = self.lock();
+        let new = || Guest { at: host(way.as_ref()), flows: BTreeMap::new() };
+        let guest = open.entry(holder(&flow)).or_insert_with(new);
+        if guest.flows.contains_key(&ends(&flow)) {
+            return None;
+        }
+        let room = account.open(flow.kind);
+        if flow.kind != Kind::Tcp && (room.is_none() || guest.flows.len() >= PAIRS_MAX) {
+            let least = guest.flows.iter().min_by_key(|(_, open)| open.used);
+            if let Some(least) = least.map(|(ends, _)| *ends) {
+                guest.flows.remove(&least);
+            }
+        }
+        let Some(room) = room else {
+            if guest.flows.is_empty() {
+                open.remove(&holder(&flow));
+            }
+            return None;
+        };
+        let (sender, packets) = mpsc::channel(WAITING_MAX);
+        guest.flows.insert(ends(&flow), Open { packets: sender, account, used: Instant::now() });
+        self.wires.connections.fetch_add(1, Ordering::Relaxed);
+        Some(Conversation { flow, room, flows: Arc::clone(self), packets })
+    }
+
+    /// To the guest, also what is longer than a frame.
+    pub fn say(&self, flow: &Flow, packet: &[u8]) {
+        let (network, to) = (flow.network, flow.holder());
+        if let Err(lost) = fragments::cut(packet, |part| self.wires.to_guest(network, to, part)) {
+            self.wires.lose(lost);
+        }
+    }
+
+    /// Ends one that another host's gateway has from now on.
+    pub fn leave(&self, flow: &Flow) {
+        if let Some(guest) = self.lock().get_mut(&holder(flow)) {
+            guest.flows.remove(&ends(flow));
+        }
+    }
+
+    /// Ends what guests had open who are no longer there. Answers what those have open who are on
+    /// another host than before, by that host and network.
+    pub fn follow(&self, fabric: &Fabric) -> BTreeMap<(SwitchAddress, NetworkId), Vec<Flow>> {
+        let mut moved: BTreeMap<_, Vec<Flow>> = BTreeMap::new();
+        self.lock().retain(|&(kind, network, address), guest| {
+            let Some((way, _)) = fabric.way_to(network, address) else {
+                // A machine that has moved loses its cable here before the directory says where it is.
+                return fabric.state().directory.neighbours.contains_key(&(network, address));
+            };
+            let before = std::mem::replace(&mut guest.at, host(Some(&way)));
+            if let Some(now) = guest.at.filter(|_| guest.at != before) {
+                let flows = guest.flows.keys();
+                let flows = flows.map(|&(guest, remote)| Flow { kind, network, guest, remote });
+                moved.entry((now, network)).or_default().extend(flows);
+            }
+            true
+        });
+        self.budget.sweep();
+        moved
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<Holder, Guest>> {
+        self.open.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Conversation {
+    /// The guest's next packet; `None` if the conversation is to end.
+    pub async fn hear(&mut self) -> Option<Vec<u8>> {
+        self.packets.recv().await.map(|waiting| waiting.packet)
+    }
+
+    /// One that is there already.
+    pub fn heard(&mut self) -> Option<Vec<u8>> {
+        self.packets.try_recv().ok().map(|waiting| waiting.packet)
+    }
+
+    pub fn say(&self, packet: &[u8]) {
+        self.flows.say(&self.flow, packet);
+    }
+
+    pub fn flows(&self) -> &Arc<Flows> {
+        &self.flows
+    }
+}
+
+impl Drop for Conversation {
+    fn drop(&mut self) {
+        self.packets.close();
+        self.flows.wires.connections.fetch_sub(1, Ordering::Relaxed);
+        let mut open = self.flows.lock();
+        let holder = holder(&self.flow);
+        let Some(guest) = open.get_mut(&holder) else { return };
+        // Another may have the same ends by now, if this one had to give way.
+        if guest.flows.get(&ends(&self.flow)).is_some_and(|open| open.packets.is_closed()) {
+            guest.flows.remove(&ends(&self.flow));
+        }
+        if guest.flows.is_empty() {
+            open.remove(&holder);
+        }
+    }
+}
+
+fn holder(flow: &Flow) -> Holder {
+    (flow.kind, flow.network, flow.holder())
+}
+
+fn ends(flow: &Flow) -> Ends {
+    (flow.guest, flow.remote)
+}
+
+/// The host that a way leads to, if it is another.
+fn host(way: Option<&Way>) -> Option<SwitchAddress> {
+    match way? {
+        Way::Host(host) => Some(*host),
+        Way::Cable { .. } | Way::Gateway | Way::Back(_) | Way::Uplink(_) => None,
+    }
+}
+
+fn payer(flow: &Flow, way: Option<&Way>) -> Payer {
+    match way {
+        Some(Way::Cable { word, .. }) => Payer::Cable(word.clone()),
+        Some(Way::Host(_) | Way::Gateway | Way::Back(_) | Way::Uplink(_)) | None => {
+            Payer::Elsewhere(flow.network, flow.holder())
+        }
+    }
+}

@@ -1,0 +1,78 @@
+//! Which addresses this host has.
+//!
+//! Promises: the kernel is asked each time, in the network namespace of the calling thread. Does
+//! not: take an address for the host's own because a socket can be bound to it. All can be where
+//! `net.ipv4.ip_nonlocal_bind` is set, as beside keepalived and haproxy.
+
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+
+/// Of a peer to whom nothing is sent.
+const NO_MATTER: u16 = 9;
+/// Lines that begin with the 32 digits of an address.
+const ADDRESSES6: &str = "/proc/thread-self/net/if_inet6";
+
+/// In doubt it does, as when too many files are open: so no guest gets to the host that way.
+pub fn has(address: IpAddr) -> bool {
+    match address {
+        IpAddr::V4(address) => has4(address),
+        IpAddr::V6(address) => has6(address),
+    }
+}
+
+fn has4(address: Ipv4Addr) -> bool {
+    let socket = UdpSocket::bind((address, 0));
+    // Whatever may be bound, nobody has a way from an address that is not there.
+    let tried = socket.and_then(|socket| socket.connect((address, NO_MATTER)));
+    let elsewhere = [io::ErrorKind::AddrNotAvailable, io::ErrorKind::NetworkUnreachable];
+    !tried.is_err_and(|error| elsewhere.contains(&error.kind()))
+}
+
+/// Here there may be a way from any address, and so the list is read.
+fn has6(address: Ipv6Addr) -> bool {
+    let digits = hex::encode(address.octets());
+    match std::fs::read_to_string(ADDRESSES6) {
+        Ok(addresses) => addresses.lines().any(|line| line.starts_with(&digits)),
+        // Without IPv6 there is none.
+        Err(error) => error.kind() != io::ErrorKind::NotFound,
+    }
+}
+
+/// What `bind` binds, if the host has the address or all of its own are meant.
+pub fn bind<S>(address: SocketAddr, bind: fn(SocketAddr) -> io::Result<S>) -> io::Result<S> {
+    if !address.ip().is_unspecified() && !has(address.ip()) {
+        return Err(io::ErrorKind::AddrNotAvailable.into());
+    }
+    bind(address)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use berth_node_base::testing::is_alone;
+    use std::process::Command;
+
+    #[test]
+    fn an_address_that_can_be_bound_may_be_another_hosts() {
+        if !is_alone(module_path!(), "an_address_that_can_be_bound_may_be_another_hosts") {
+            return;
+        }
+        let setting = "ip link set lo up; ip -6 route add default dev lo; \
+            for it in 4 6; do echo 1 > /proc/sys/net/ipv$it/ip_nonlocal_bind; done";
+        let set = Command::new("sh").args(["-ec", setting]).output().expect("there is a shell");
+        assert!(set.status.success(), "{set:?}");
+        let elsewhere: [IpAddr; 2] = ["192.0.2.9", "2001:db8::9"].map(|it| it.parse().unwrap());
+        let own = [Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()];
+        let tried = |address| bind(SocketAddr::new(address, 0), UdpSocket::bind);
+        for address in elsewhere {
+            UdpSocket::bind((address, 0)).expect("any address can be bound here");
+            assert!(!has(address), "{address}");
+            assert_eq!(tried(address).unwrap_err().kind(), io::ErrorKind::AddrNotAvailable);
+        }
+        for address in own {
+            assert!(has(address), "{address}");
+            tried(address).unwrap();
+        }
+        tried(Ipv4Addr::UNSPECIFIED.into()).unwrap();
+    }
+}

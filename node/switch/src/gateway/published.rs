@@ -1,0 +1,335 @@
+//! Published ports: each host of a cluster listens on all of them, and speaks to the guest wherever
+//! it runs; or each on those alone that lead to its own guests.
+//!
+//! Promises: the guest sees the client's own address, where an answer to it would come back here; a
+//! client is answered from the address that it asked; a port of all addresses is one of IPv6 too,
+//! whose clients come in the gateway's name; a port that cannot be had is asked for each second. So
+//! where hosts share a machine one serves it, and another once that one ends. Never asked for are
+//! ports that the host needs itself: whoever listens there would not get them back after a restart.
+
+use super::flows::{Conversation, Flows};
+use super::packets::{self, Flow, Kind, PACKET_MAX};
+use super::pktinfo::{self, Asked};
+use super::{own, tcp, udp};
+use crate::fabric::Fabric;
+use berth_model::network::{HostPort, PortTarget, Protocol};
+use rustix::net::{AddressFamily, SocketFlags, SocketType, socket_with, sockopt};
+use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
+use std::io;
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+use std::os::fd::{AsFd as _, OwnedFd};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+use tokio::io::Interest;
+use tokio::net::{TcpListener, TcpStream, UdpSocket};
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::task::coop::consume_budget;
+use tokio::time::sleep;
+
+/// How often a port is asked for that another has.
+const RETRY: Duration = Duration::from_secs(1);
+/// Connections that wait for being accepted; the kernel may allow fewer.
+const BACKLOG: i32 = 4096;
+/// Datagrams of one client that wait.
+const WAITING_MAX: usize = 64;
+/// Clients of a UDP port that are known before those that left are forgotten.
+const CLIENTS_MAX: usize = 2048;
+
+/// Where published ports are served.
+#[derive(Clone, Debug, Default)]
+pub struct PublishOptions {
+    /// The file of the network namespace, if it is not the switch's own.
+    pub namespace: Option<PathBuf>,
+    /// Ports that are served for nobody, beside those that the node tells.
+    pub own_ports: BTreeSet<u16>,
+}
+
+/// Listeners of this host. Each ends with its place here.
+pub struct Published {
+    flows: Arc<Flows>,
+    options: Arc<PublishOptions>,
+    served: Mutex<BTreeMap<HostPort, watch::Sender<PortTarget>>>,
+}
+
+impl Published {
+    pub fn new(flows: Arc<Flows>, options: PublishOptions) -> Published {
+        Published { flows, options: Arc::new(options), served: Mutex::default() }
+    }
+
+    /// Serves the ports that this host has to, and no others. Connections that are open go on.
+    pub fn follow(&self, fabric: &Fabric) {
+        let ports = &fabric.state().directory.ports;
+        let is_here = |target: &PortTarget| !target.alone || fabric.is_own(&target.at);
+        let mut served = self.served.lock().unwrap_or_else(PoisonError::into_inner);
+        served.retain(|port, _| ports.get(port).is_some_and(is_here));
+        for (port, target) in ports.iter().filter(|(_, target)| is_here(target)) {
+            if let Some(known) = served.get(port) {
+                known.send_if_modified(|known| {
+                    let is_new = *known != *target;
+                    known.clone_from(target);
+                    is_new
+                });
+                continue;
+            }
+            let (sender, target) = watch::channel(target.clone());
+            let every = port.address.is_unspecified().then_some(Ipv6Addr::UNSPECIFIED.into());
+            for address in [Some(IpAddr::V4(port.address)), every].into_iter().flatten() {
+                let (address, protocol) = (SocketAddr::new(address, port.port), port.protocol);
+                let (flows, options) = (Arc::clone(&self.flows), Arc::clone(&self.options));
+                let target = target.clone();
+                actix_rt::spawn(Listener { address, protocol, target, flows, options }.serve());
+            }
+            served.insert(*port, sender);
+        }
+    }
+}
+
+/// Begins to speak to a port's target in the client's name: or in the gateway's, if the target
+/// would not send its answer to a gateway, or speaks with that client by another port already.
+/// `client` is `None` for a guest, which may be on another network of the target and get the answer
+/// there.
+pub fn speak(
+    flows: &Arc<Flows>,
+    kind: Kind,
+    target: &PortTarget,
+    client: Option<SocketAddr>,
+) -> Option<Conversation> {
+    let is_far = |address: IpAddr| match address {
+        IpAddr::V4(near) => {
+            !(near.is_loopback() || target.subnet.contains(near) || own::has(address))
+        }
+        // The target is spoken to by IPv4.
+        IpAddr::V6(_) => false,
+    };
+    let gateway = || SocketAddr::new(target.gateway.into(), rand::random_range(32_768..61_000));
+    let names = client.filter(|client| is_far(client.ip())).into_iter();
+    names.chain(std::iter::repeat_with(gateway).take(16)).find_map(|remote| {
+        let guest = SocketAddr::new(target.address.into(), target.port);
+        flows.open(Flow { kind, network: target.network, guest, remote })
+    })
+}
+
+struct Listener {
+    address: SocketAddr,
+    protocol: Protocol,
+    /// Closed once the port is no longer published.
+    target: watch::Receiver<PortTarget>,
+    flows: Arc<Flows>,
+    options: Arc<PublishOptions>,
+}
+
+impl Listener {
+    async fn serve(mut self) {
+        match self.protocol {
+            Protocol::Tcp => {
+                if let Some(listener) = self.bind(listen, TcpListener::from_std).await {
+                    self.accept(&listener).await;
+                }
+            }
+            Protocol::Udp => {
+                if let Some(socket) = self.bind(open, UdpSocket::from_std).await {
+                    self.receive(&Arc::new(socket)).await;
+                }
+            }
+        }
+    }
+
+    /// Tries until it has the port; `None` if that is no longer published, or there is no IPv6.
+    async fn bind<S: Send + 'static, T>(
+        &mut self,
+        bind: fn(SocketAddr) -> io::Result<S>,
+        adopt: fn(S) -> io::Result<T>,
+    ) -> Option<T> {
+        let address = self.address;
+        let wires = Arc::clone(self.flows.wires());
+        let mut is_counted = false;
+        let socket = loop {
+            let bind: fn(SocketAddr) -> io::Result<S> =
+                if self.is_hosts_own() { refuse } else { bind };
+            let namespace = self.options.namespace.as_deref();
+            match bind_in(namespace, address, bind).await.and_then(adopt) {
+                Ok(socket) => break Some(socket),
+                // Another host has that address.
+                Err(error) if error.kind() == io::ErrorKind::AddrNotAvailable => {}
+                Err(error) if error.raw_os_error() == Some(libc::EAFNOSUPPORT) => break None,
+                // What IPv4 says counts for both.
+                Err(error) if !is_counted && address.is_ipv4() => {
+                    tracing::warn!(%error, %address, "published port is not served here yet");
+                    wires.ports_unserved.fetch_add(1, Ordering::Relaxed);
+                    is_counted = true;
+                }
+                Err(_) => {}
+            }
+            tokio::select! {
+                () = sleep(RETRY) => {}
+                changed = self.target.changed() => if changed.is_err() { break None },
+            }
+        };
+        if is_counted {
+            wires.ports_unserved.fetch_sub(1, Ordering::Relaxed);
+        }
+        socket
+    }
+
+    /// As it is now: the node may have come later than the port.
+    fn is_hosts_own(&self) -> bool {
+        let port = &self.address.port();
+        let fabric = self.flows.wires().fabric();
+        self.options.own_ports.contains(port) || fabric.state().own_ports.contains(port)
+    }
+
+    async fn accept(&mut self, listener: &TcpListener) {
+        loop {
+            tokio::select! {
+                accepted = listener.accept() => match accepted {
+                    Ok((stream, client)) => self.admit(stream, client),
+                    // As a rule too many files are open.
+                    Err(_) => sleep(RETRY).await,
+                },
+                changed = self.target.changed() => if changed.is_err() { return },
+            }
+        }
+    }
+
+    fn admit(&self, stream: TcpStream, client: SocketAddr) {
+        if let Some(called) = speak(&self.flows, Kind::Tcp, &self.target.borrow(), Some(client)) {
+            actix_rt::spawn(tcp::Connection::call(called).join(stream));
+        } else {
+            let _gone = stream.set_zero_linger();
+        }
+    }
+
+    async fn receive(&mut self, socket: &Arc<UdpSocket>) {
+        let mut clients = BTreeMap::new();
+        loop {
+            tokio::select! {
+                ready = socket.readable() => match ready.and_then(|()| read(socket)) {
+                    Ok((asked, datagram)) => {
+                        self.take(&mut clients, socket, asked, datagram);
+                        // However fast they come, others have their turn.
+                        consume_budget().await;
+                    }
+                    Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+                    Err(_) => sleep(RETRY).await,
+                },
+                changed = self.target.changed() => {
+                    if changed.is_err() {
+                        return;
+                    }
+                    // They spoke with another guest.
+                    clients.clear();
+                }
+            }
+        }
+    }
+
+    fn take(
+        &self,
+        clients: &mut BTreeMap<Asked, mpsc::Sender<Vec<u8>>>,
+        socket: &Arc<UdpSocket>,
+        asked: Asked,
+        datagram: Vec<u8>,
+    ) {
+        if let Some(known) = clients.get(&asked).filter(|known| !known.is_closed()) {
+            let _lost = known.try_send(datagram);
+            return;
+        }
+        if clients.len() >= CLIENTS_MAX {
+            clients.retain(|_, known| !known.is_closed());
+        }
+        let called = speak(&self.flows, Kind::Udp, &self.target.borrow(), Some(asked.client));
+        let Some(called) = called else { return };
+        let (sender, datagrams) = mpsc::channel(WAITING_MAX);
+        let _fits = sender.try_send(datagram);
+        clients.insert(asked, sender);
+        actix_rt::spawn(carry(called, Arc::clone(socket), asked, datagrams));
+    }
+}
+
+/// Carries datagrams between a client and the guest.
+async fn carry(
+    mut called: Conversation,
+    socket: Arc<UdpSocket>,
+    asked: Asked,
+    mut datagrams: mpsc::Receiver<Vec<u8>>,
+) {
+    loop {
+        tokio::select! {
+            datagram = datagrams.recv() => {
+                let Some(datagram) = datagram else { return };
+                if let Some(packet) = packets::udp(&called.flow, &datagram) {
+                    called.say(&packet);
+                }
+            }
+            heard = called.hear() => {
+                let Some(heard) = heard else { return };
+                if let Some(content) = packets::datagram(&heard) {
+                    let _lost = pktinfo::answer(&*socket, content, asked);
+                }
+            }
+            () = sleep(udp::SILENCE) => return,
+        }
+    }
+}
+
+/// The next datagram, if one is there.
+fn read(socket: &UdpSocket) -> io::Result<(Asked, Vec<u8>)> {
+    let mut room = [0; PACKET_MAX];
+    let (length, asked) =
+        socket.try_io(Interest::READABLE, || pktinfo::receive(socket, &mut room))?;
+    Ok((asked, room[..length].to_vec()))
+}
+
+fn listen(address: SocketAddr) -> io::Result<std::net::TcpListener> {
+    let socket = bound(address, SocketType::STREAM)?;
+    rustix::net::listen(&socket, BACKLOG)?;
+    Ok(socket.into())
+}
+
+fn open(address: SocketAddr) -> io::Result<std::net::UdpSocket> {
+    let socket = bound(address, SocketType::DGRAM)?;
+    pktinfo::tell(&socket, address.ip())?;
+    Ok(socket.into())
+}
+
+/// One of IPv6 leaves IPv4 to the other.
+fn bound(address: SocketAddr, kind: SocketType) -> io::Result<OwnedFd> {
+    let family = if address.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
+    let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
+    let socket = socket_with(family, kind, flags, None)?;
+    if address.is_ipv6() {
+        sockopt::set_ipv6_v6only(&socket, true)?;
+    }
+    if kind == SocketType::STREAM {
+        // Connections of an earlier listener may still be ending.
+        sockopt::set_socket_reuseaddr(&socket, true)?;
+    }
+    rustix::net::bind(&socket, &address)?;
+    Ok(socket)
+}
+
+fn refuse<S>(_: SocketAddr) -> io::Result<S> {
+    Err(io::Error::other("the host needs it itself"))
+}
+
+/// Binds in another network namespace, if one is given: a socket stays where it was made.
+async fn bind_in<S: Send + 'static>(
+    namespace: Option<&Path>,
+    address: SocketAddr,
+    bind: fn(SocketAddr) -> io::Result<S>,
+) -> io::Result<S> {
+    let Some(namespace) = namespace else { return own::bind(address, bind) };
+    let namespace = File::open(namespace)?;
+    let (sender, bound) = oneshot::channel();
+    // A thread that went there is of no use here: this one ends.
+    std::thread::Builder::new().name("publish".into()).spawn(move || {
+        let kind = Some(LinkNameSpaceType::Network);
+        let gone = move_into_link_name_space(namespace.as_fd(), kind).map_err(io::Error::from);
+        drop(sender.send(gone.and_then(|()| own::bind(address, bind))));
+    })?;
+    bound.await.map_err(io::Error::other)?
+}

@@ -1,0 +1,112 @@
+//! What addresses are to guests: whether one is outside, or something that they must not reach.
+//! Pure.
+//!
+//! Promises: all that this process does on behalf of a guest is asked here first, also where it
+//! asks name servers. Does not: look at the machine; who asks says which addresses are its own.
+
+use crate::state::NetworkState;
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+/// Metadata services of clouds that are not among the link-local addresses: Azure's, Alibaba's and
+/// Oracle's.
+const METADATA: [Ipv4Addr; 3] = [
+    Ipv4Addr::new(168, 63, 129, 16),
+    Ipv4Addr::new(100, 100, 100, 200),
+    Ipv4Addr::new(192, 0, 0, 192),
+];
+/// The same by IPv6: Amazon's, Google's, Oracle's and Scaleway's.
+const METADATA6: [Ipv6Addr; 4] = [
+    Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x254),
+    Ipv6Addr::new(0xfd20, 0xce, 0, 0, 0, 0, 0, 0x254),
+    Ipv6Addr::new(0xfd00, 0xc1, 0, 0, 0, 0, 0xa9fe, 0xa9fe),
+    Ipv6Addr::new(0xfd00, 0x42, 0, 0, 0, 0, 0, 0x42),
+];
+/// `64:ff9b::/96`: a translator on the way makes IPv4 of it.
+const TRANSLATED: [u8; 12] = [0, 0x64, 0xff, 0x9b, 0, 0, 0, 0, 0, 0, 0, 0];
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Place {
+    /// A host that serves the published ports of this cluster, and nothing else for guests.
+    Host,
+    /// What nobody may reach: this machine's own, links, groups, metadata services, schedulers,
+    /// hosts of other clusters, and what the operator closes.
+    Closed,
+    Outside,
+}
+
+pub struct Reach {
+    /// Of the cluster.
+    hosts: BTreeSet<IpAddr>,
+    /// Beside those of the state.
+    closed: BTreeSet<IpAddr>,
+    /// Tests have their outside on loopback.
+    loopback: bool,
+}
+
+impl Reach {
+    pub fn new(state: &NetworkState, loopback: bool) -> Reach {
+        let directory = &state.directory;
+        let neighbours = directory.neighbours.values().map(|neighbour| neighbour.at);
+        let switches = directory.hosts.values().copied().chain(neighbours);
+        let mut hosts: BTreeSet<IpAddr> = switches.map(|at| at.address.ip()).collect();
+        let mut closed = BTreeSet::new();
+        for (host, addresses) in &directory.addresses {
+            let is_fellow = directory.hosts.contains_key(host);
+            let known = if is_fellow { &mut hosts } else { &mut closed };
+            known.extend(&addresses.all);
+        }
+        Reach { hosts, closed, loopback }
+    }
+
+    /// `state` is what it was made of; `is_own`: the host has this address.
+    pub fn place(
+        &self,
+        state: &NetworkState,
+        address: IpAddr,
+        is_own: fn(IpAddr) -> bool,
+    ) -> Place {
+        if self.is_special(address) {
+            return Place::Closed;
+        }
+        // All hosts serve the same ports, so one port answers for another's.
+        if self.hosts.contains(&address) || (!address.is_loopback() && is_own(address)) {
+            return Place::Host;
+        }
+        if self.closed.contains(&address) || state.closed.contains(&address) {
+            return Place::Closed;
+        }
+        let is_closed = match address {
+            IpAddr::V4(address) => state.closed_subnets.iter().any(|it| it.contains(address)),
+            IpAddr::V6(address) => translated(address)
+                .is_some_and(|behind| self.place(state, behind.into(), is_own) != Place::Outside),
+        };
+        if is_closed { Place::Closed } else { Place::Outside }
+    }
+
+    fn is_special(&self, address: IpAddr) -> bool {
+        if address.is_loopback() {
+            return !self.loopback;
+        }
+        match address {
+            IpAddr::V4(address) => {
+                let first = address.octets()[0];
+                first == 0 || first >= 224 || address.is_link_local() || METADATA.contains(&address)
+            }
+            IpAddr::V6(address) => {
+                // A socket takes these for IPv4 addresses, which are reached as such or not at all.
+                let is_mapped = address.segments()[..5] == [0; 5];
+                is_mapped
+                    || address.is_multicast()
+                    || address.is_unicast_link_local()
+                    || METADATA6.contains(&address)
+            }
+        }
+    }
+}
+
+fn translated(address: Ipv6Addr) -> Option<Ipv4Addr> {
+    let octets = address.octets();
+    let (front, behind) = octets.split_last_chunk::<4>()?;
+    (front == TRANSLATED).then(|| Ipv4Addr::from(*behind))
+}

@@ -1,0 +1,106 @@
+//! Where guests may go through the gateway.
+//!
+//! Promises: no guest reaches the host, its peers, schedulers, or what the operator closed, but by
+//! published ports; out of an internal network, or where its trust level says so, nothing is
+//! reached at all. Does not: look at the machine; who asks says which addresses are its own.
+
+use super::packets::{Flow, Kind};
+use super::reach::{Place, Reach};
+use crate::fabric::Fabric;
+use crate::state::NetworkState;
+use berth_model::NetworkId;
+use berth_model::network::{HostPort, Network, Nic, PortTarget, Protocol, Trust};
+use std::net::{IpAddr, Ipv4Addr};
+use std::sync::Arc;
+
+const DNS_PORT: u16 = 53;
+
+pub struct Rules {
+    state: Arc<NetworkState>,
+    reach: Reach,
+}
+
+/// What becomes of a conversation that a guest begins.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Answer {
+    /// The gateway resolves names.
+    Names,
+    /// It answers the ping itself.
+    Pong,
+    Published(PortTarget),
+    Outside,
+    Refused,
+}
+
+impl Rules {
+    pub fn new(fabric: &Fabric, loopback: bool) -> Rules {
+        let state = Arc::clone(fabric.state());
+        Rules { reach: Reach::new(&state, loopback), state }
+    }
+
+    /// `is_own`: the host has this address.
+    pub fn answer(&self, cable: &str, flow: &Flow, is_own: fn(IpAddr) -> bool) -> Answer {
+        let Some((nic, network)) = self.nic(cable, flow.network) else { return Answer::Refused };
+        let trust = network.trust_of(nic);
+        // On a network of the building its own router has this work.
+        if trust == Trust::Closed || network.outer.is_some() || !is_of(flow, nic, network) {
+            return Answer::Refused;
+        }
+        let to = flow.remote.ip();
+        let to_gateway = to == address(network, network.gateway, to);
+        if to_gateway && flow.kind == Kind::Echo {
+            return Answer::Pong;
+        }
+        if to_gateway && flow.remote.port() == DNS_PORT {
+            return Answer::Names;
+        }
+        if network.internal || trust == Trust::Peers {
+            return Answer::Refused;
+        }
+        let place =
+            if to_gateway { Place::Host } else { self.reach.place(&self.state, to, is_own) };
+        match place {
+            Place::Host => self.published(flow).map_or(Answer::Refused, Answer::Published),
+            Place::Outside if self.state.way_out => Answer::Outside,
+            Place::Outside | Place::Closed => Answer::Refused,
+        }
+    }
+
+    /// The network is as the directory has it, or as the order of the machine had it before the
+    /// directory came.
+    fn nic(&self, cable: &str, id: NetworkId) -> Option<(&Nic, &Network)> {
+        let nic = self.state.cables.get(cable)?.nics.iter().find(|nic| nic.network == id)?;
+        let network = self.state.directory.networks.get(&id).or(nic.found.as_deref())?;
+        Some((nic, network))
+    }
+
+    fn published(&self, flow: &Flow) -> Option<PortTarget> {
+        let protocol = match flow.kind {
+            Kind::Tcp => Protocol::Tcp,
+            Kind::Udp => Protocol::Udp,
+            Kind::Echo => return None,
+        };
+        // By IPv6 there are only ports of all addresses.
+        let own = match flow.remote.ip() {
+            IpAddr::V4(address) => address,
+            IpAddr::V6(_) => Ipv4Addr::UNSPECIFIED,
+        };
+        [Ipv4Addr::UNSPECIFIED, own].into_iter().find_map(|address| {
+            let port = HostPort { protocol, port: flow.remote.port(), address };
+            self.state.directory.ports.get(&port).cloned()
+        })
+    }
+}
+
+/// Answers go to whom the address ends with: so it must be the sender's, all of it.
+fn is_of(flow: &Flow, nic: &Nic, network: &Network) -> bool {
+    flow.guest.ip() == address(network, nic.address, flow.guest.ip())
+}
+
+/// Of whoever has `address` on the network, of the same kind as `like`.
+fn address(network: &Network, address: Ipv4Addr, like: IpAddr) -> IpAddr {
+    match (like, network.subnet6) {
+        (IpAddr::V6(_), Some(subnet)) => subnet.of(address).into(),
+        (IpAddr::V4(_), _) | (IpAddr::V6(_), None) => address.into(),
+    }
+}

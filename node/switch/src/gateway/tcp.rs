@@ -1,0 +1,411 @@
+//! TCP with guests, ended here and carried on by somebody else: a socket of the host, or another
+//! guest.
+//!
+//! ```text
+//! guest ── packets ─► Stack: one interface, one socket ── bytes ─► far end
+//! ```
+//! Promises: a guest's call is answered once the far end has answered; both directions end on their
+//! own; who reads slowly holds up whoever writes; a reset at one end is one at the other; one whose
+//! far end is gone without a word ends within minutes.
+
+use super::budget::Room;
+use super::flows::Conversation;
+use super::packets::Flow;
+use super::{Far, Questions, published};
+use crate::wires::Wires;
+use berth_model::NetworkId;
+use berth_model::network::MTU;
+use rustix::net::sockopt;
+use smoltcp::iface::{Config, Interface, PollResult, SocketHandle, SocketSet};
+use smoltcp::phy::{Checksum, Device, DeviceCapabilities, Medium, RxToken, TxToken};
+use smoltcp::socket::tcp::{RecvError, Socket, SocketBuffer, State};
+use smoltcp::time::Instant as Moment;
+use smoltcp::wire::{HardwareAddress, IpAddress, IpCidr};
+use std::collections::VecDeque;
+use std::future::poll_fn;
+use std::io;
+use std::net::Ipv4Addr;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+use tokio::io::{
+    AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, DuplexStream, ReadBuf, duplex,
+};
+use tokio::net::TcpStream;
+use tokio::time::{Instant, sleep};
+
+/// Between the two ends of a connection that has both here.
+const BETWEEN: usize = 16 << 10;
+/// How long a guest has to answer a call.
+const PATIENCE: Duration = Duration::from_secs(30);
+/// Who is silent is asked whether it is there, and how much it takes. Gateways on the way remember
+/// those who speak each minute.
+const KEEP_ALIVE: Duration = Duration::from_secs(15);
+/// How long the far end may be silent before it is asked whether it is there, how long it has to
+/// answer, and how often it is asked. A guest cannot ask: this end answers it.
+const FAR_SILENCE: Duration = Duration::from_secs(60);
+const FAR_PATIENCE: Duration = Duration::from_secs(15);
+const FAR_QUESTIONS: u32 = 4;
+/// Packets that are said in one go. A guest may ask for small ones, and would hold up all others.
+const AT_ONCE_MAX: usize = 128;
+
+/// A connection with a guest, which has one of its ends here.
+pub struct Connection {
+    conversation: Conversation,
+    stack: Stack,
+}
+
+/// A connection ended before both had said all.
+struct Reset;
+
+/// Carries a connection that the guest began.
+pub async fn serve(conversation: Conversation, far: Far) {
+    match far {
+        Far::Outside => match TcpStream::connect(conversation.flow.remote).await {
+            Ok(stream) => Connection::answer(conversation).join(stream).await,
+            Err(_) => refuse_call(conversation),
+        },
+        Far::Published(target) => {
+            let kind = conversation.flow.kind;
+            let called = published::speak(conversation.flows(), kind, &target, None);
+            let Some(called) = called else { return refuse_call(conversation) };
+            let mut called = Connection::call(called);
+            if !called.is_answered().await {
+                return refuse_call(conversation);
+            }
+            let mut caller = Connection::answer(conversation);
+            let (mut one, mut other) = duplex(BETWEEN);
+            let ended = tokio::try_join!(caller.relay(&mut one), called.relay(&mut other));
+            if ended.is_err() {
+                caller.abort();
+                called.abort();
+            }
+        }
+        Far::Names(questions) => {
+            let (mut one, other) = duplex(BETWEEN);
+            // Each drops its end when it is done, which the other then sees.
+            let _ended = tokio::join!(
+                async move { Connection::answer(conversation).relay(&mut one).await },
+                resolve(questions, other),
+            );
+        }
+    }
+}
+
+/// Resets the connection that `packet` is of.
+pub fn refuse(wires: &Arc<Wires>, flow: &Flow, packet: Vec<u8>) {
+    let mut wire = Wire::new(wires, flow);
+    wire.heard.push_back(packet);
+    // Nobody listens there, and so the interface says it.
+    interface(&mut wire, flow).poll(Moment::ZERO, &mut wire, &mut SocketSet::new(Vec::new()));
+}
+
+fn refuse_call(mut conversation: Conversation) {
+    if let Some(call) = conversation.heard() {
+        refuse(conversation.flows().wires(), &conversation.flow, call);
+    }
+}
+
+/// Answers questions about names, each with its length before it, until the guest has no more.
+async fn resolve(questions: Questions, mut stream: DuplexStream) -> io::Result<()> {
+    loop {
+        let mut query = vec![0; usize::from(stream.read_u16().await?)];
+        stream.read_exact(&mut query).await?;
+        let Some(answer) = questions.ask(&query, true).await else { return Ok(()) };
+        stream.write_u16(u16::try_from(answer.len()).map_err(io::Error::other)?).await?;
+        stream.write_all(&answer).await?;
+    }
+}
+
+impl Connection {
+    /// Takes the guest's call, in the name of whom it called.
+    pub fn answer(conversation: Conversation) -> Connection {
+        let mut stack = Stack::new(&conversation);
+        // One that cannot is closed, and ends as a connection that was reset.
+        let remote = conversation.flow.remote;
+        let _closed = stack.socket().listen(remote);
+        let mut connection = Connection { conversation, stack };
+        connection.take_heard();
+        connection
+    }
+
+    /// Calls the guest, in the name of the flow's other end.
+    pub fn call(conversation: Conversation) -> Connection {
+        let mut stack = Stack::new(&conversation);
+        let Flow { guest, remote, .. } = conversation.flow;
+        let Stack { interface, sockets, socket, .. } = &mut stack;
+        let socket = sockets.get_mut::<Socket>(*socket);
+        let _closed = socket.connect(interface.context(), guest, remote);
+        Connection { conversation, stack }
+    }
+
+    /// Carries bytes between the guest and a peer of the host until both are done.
+    pub async fn join(mut self, mut stream: TcpStream) {
+        // Small pieces go at once; an error here means that the peer is gone, which reading says
+        // too.
+        let _gone = stream.set_nodelay(true);
+        let _gone = ask_when_silent(&stream);
+        if self.relay(&mut stream).await.is_err() {
+            let _gone = stream.set_zero_linger();
+        }
+    }
+
+    /// The same with any far end.
+    async fn relay<F: AsyncRead + AsyncWrite + Unpin>(&mut self, far: &mut F) -> Result<(), Reset> {
+        loop {
+            let pause = self.stack.turn();
+            if let Some(end) = self.stack.end() {
+                return end;
+            }
+            tokio::select! {
+                heard = self.conversation.hear() => {
+                    let Some(packet) = heard else { return Err(Reset) };
+                    self.stack.wire.heard.push_back(packet);
+                    self.take_heard();
+                }
+                carried = poll_fn(|context| self.stack.carry(context, far)) => {
+                    if carried.is_err() {
+                        self.abort();
+                        return Err(Reset);
+                    }
+                }
+                () = sleep(pause) => {}
+            }
+        }
+    }
+
+    /// Resets it at the guest.
+    fn abort(&mut self) {
+        self.stack.socket().abort();
+        self.stack.turn();
+    }
+
+    /// Waits until the guest takes the call; `false` if it does not.
+    async fn is_answered(&mut self) -> bool {
+        loop {
+            let pause = self.stack.turn();
+            if self.stack.socket().may_send() {
+                return true;
+            }
+            if self.stack.end().is_some() {
+                return false;
+            }
+            tokio::select! {
+                heard = self.conversation.hear() => {
+                    let Some(packet) = heard else { return false };
+                    self.stack.wire.heard.push_back(packet);
+                }
+                () = sleep(pause) => {}
+            }
+        }
+    }
+
+    fn take_heard(&mut self) {
+        while let Some(packet) = self.conversation.heard() {
+            self.stack.wire.heard.push_back(packet);
+        }
+    }
+}
+
+fn ask_when_silent(stream: &TcpStream) -> rustix::io::Result<()> {
+    sockopt::set_tcp_keepidle(stream, FAR_SILENCE)?;
+    sockopt::set_tcp_keepintvl(stream, FAR_PATIENCE)?;
+    sockopt::set_tcp_keepcnt(stream, FAR_QUESTIONS)?;
+    sockopt::set_socket_keepalive(stream, true)
+}
+
+/// What a kernel has for one connection.
+struct Stack {
+    interface: Interface,
+    sockets: SocketSet<'static>,
+    socket: SocketHandle,
+    wire: Wire,
+    began: Instant,
+    now: Moment,
+    /// The far end knows that the guest has no more to say.
+    guest_ended: bool,
+    /// The far end has no more to say.
+    far_ended: bool,
+}
+
+impl Stack {
+    fn new(conversation: &Conversation) -> Stack {
+        let mut wire = Wire::new(conversation.flows().wires(), &conversation.flow);
+        let interface = interface(&mut wire, &conversation.flow);
+        let Room { from_guest, to_guest, .. } = conversation.room;
+        let (received, sent) = (vec![0; from_guest], vec![0; to_guest]);
+        let mut socket = Socket::new(SocketBuffer::new(received), SocketBuffer::new(sent));
+        socket.set_nagle_enabled(false);
+        // What came last is to be acknowledged before time stands still, see `turn`.
+        socket.set_ack_delay(None);
+        socket.set_timeout(Some(PATIENCE.into()));
+        socket.set_keep_alive(Some(KEEP_ALIVE.into()));
+        let mut sockets = SocketSet::new(Vec::new());
+        let socket = sockets.add(socket);
+        let (began, now) = (Instant::now(), Moment::ZERO);
+        Stack { interface, sockets, socket, wire, began, now, guest_ended: false, far_ended: false }
+    }
+
+    fn socket(&mut self) -> &mut Socket<'static> {
+        self.sockets.get_mut(self.socket)
+    }
+
+    /// Takes in what was heard and says what there is to say. Answers when it must be called again
+    /// at the latest.
+    fn turn(&mut self) -> Duration {
+        // When that state ends, what the far end has not read yet is thrown away: so time stands
+        // still in it.
+        if self.socket().state() != State::TimeWait {
+            let passed = self.began.elapsed().as_micros();
+            self.now = Moment::from_micros(i64::try_from(passed).unwrap_or(i64::MAX));
+        }
+        let Stack { interface, sockets, wire, now, .. } = self;
+        // Each time it sends one packet.
+        for _ in 0..AT_ONCE_MAX {
+            if interface.poll(*now, wire, sockets) == PollResult::None {
+                break;
+            }
+        }
+        let pause = interface.poll_delay(*now, sockets).map_or(KEEP_ALIVE, Duration::from);
+        if self.socket().may_send() {
+            // Now the guest may be silent for as long as it likes: a paused one is.
+            self.socket().set_timeout(None);
+        }
+        pause.max(Duration::from_millis(1))
+    }
+
+    fn end(&mut self) -> Option<Result<(), Reset>> {
+        let (guest_ended, far_ended) = (self.guest_ended, self.far_ended);
+        let socket = self.socket();
+        let state = socket.state();
+        if !matches!(state, State::Closed | State::TimeWait | State::Listen) {
+            return None;
+        }
+        if guest_ended && far_ended {
+            return Some(Ok(()));
+        }
+        // Both have ended it, and the far end has yet to take what is left.
+        let is_left = far_ended && socket.recv(|_| (0, ())) != Err(RecvError::InvalidState);
+        if is_left { None } else { Some(Err(Reset)) }
+    }
+
+    /// Carries what can be carried, both ways. Ready if that was something, or if the far end
+    /// failed.
+    fn carry<F: AsyncRead + AsyncWrite + Unpin>(
+        &mut self,
+        context: &mut Context<'_>,
+        far: &mut F,
+    ) -> Poll<io::Result<()>> {
+        let (mut far, mut carried) = (Pin::new(far), false);
+        let socket = self.sockets.get_mut::<Socket>(self.socket);
+        if socket.can_recv() {
+            let written = socket.recv(|bytes| match far.as_mut().poll_write(context, bytes) {
+                Poll::Ready(Ok(length)) => (length, Poll::Ready(Ok(()))),
+                Poll::Ready(Err(error)) => (0, Poll::Ready(Err(error))),
+                Poll::Pending => (0, Poll::Pending),
+            });
+            if let Ok(Poll::Ready(written)) = written {
+                written?;
+                carried = true;
+            }
+        } else if !self.guest_ended
+            && socket.recv(|_| (0, ())) == Err(RecvError::Finished)
+            && let Poll::Ready(ended) = far.as_mut().poll_shutdown(context)
+        {
+            ended?;
+            (self.guest_ended, carried) = (true, true);
+        }
+        if !self.far_ended && socket.can_send() {
+            let read = socket.send(|room| {
+                let mut room = ReadBuf::new(room);
+                match far.as_mut().poll_read(context, &mut room) {
+                    Poll::Ready(Ok(())) => {
+                        (room.filled().len(), Poll::Ready(Ok(room.filled().len())))
+                    }
+                    Poll::Ready(Err(error)) => (0, Poll::Ready(Err(error))),
+                    Poll::Pending => (0, Poll::Pending),
+                }
+            });
+            if let Ok(Poll::Ready(read)) = read {
+                if read? == 0 {
+                    self.far_ended = true;
+                    socket.close();
+                }
+                carried = true;
+            }
+        }
+        if carried { Poll::Ready(Ok(())) } else { Poll::Pending }
+    }
+}
+
+/// One that has the address which the guest speaks to.
+fn interface(wire: &mut Wire, flow: &Flow) -> Interface {
+    let mut config = Config::new(HardwareAddress::Ip);
+    config.random_seed = rand::random();
+    let mut interface = Interface::new(config, wire, Moment::ZERO);
+    interface.update_ip_addrs(|addresses| {
+        let prefix = if flow.remote.is_ipv4() { 32 } else { 128 };
+        let address = IpCidr::new(IpAddress::from(flow.remote.ip()), prefix);
+        addresses.push(address).expect("there is room for one address");
+    });
+    interface
+}
+
+/// Leads to one guest.
+struct Wire {
+    wires: Arc<Wires>,
+    network: NetworkId,
+    guest: Ipv4Addr,
+    heard: VecDeque<Vec<u8>>,
+}
+
+struct Heard(Vec<u8>);
+
+struct Saying<'a>(&'a Wire);
+
+impl Wire {
+    fn new(wires: &Arc<Wires>, flow: &Flow) -> Wire {
+        let (network, guest) = (flow.network, flow.holder());
+        Wire { wires: Arc::clone(wires), network, guest, heard: VecDeque::new() }
+    }
+}
+
+impl Device for Wire {
+    type RxToken<'a> = Heard;
+    type TxToken<'a> = Saying<'a>;
+
+    fn receive(&mut self, _: Moment) -> Option<(Heard, Saying<'_>)> {
+        let packet = self.heard.pop_front()?;
+        Some((Heard(packet), Saying(self)))
+    }
+
+    fn transmit(&mut self, _: Moment) -> Option<Saying<'_>> {
+        Some(Saying(self))
+    }
+
+    fn capabilities(&self) -> DeviceCapabilities {
+        let mut capabilities = DeviceCapabilities::default();
+        capabilities.medium = Medium::Ip;
+        capabilities.max_transmission_unit = usize::from(MTU);
+        // Packets come through memory or a tunnel that checks more than sums.
+        capabilities.checksum.ipv4 = Checksum::Tx;
+        capabilities.checksum.tcp = Checksum::Tx;
+        capabilities
+    }
+}
+
+impl RxToken for Heard {
+    fn consume<R, F: FnOnce(&[u8]) -> R>(self, take: F) -> R {
+        take(&self.0)
+    }
+}
+
+impl TxToken for Saying<'_> {
+    fn consume<R, F: FnOnce(&mut [u8]) -> R>(self, length: usize, fill: F) -> R {
+        let mut packet = vec![0; length];
+        let filled = fill(&mut packet);
+        self.0.wires.to_guest(self.0.network, self.0.guest, &packet);
+        filled
+    }
+}

@@ -1,0 +1,274 @@
+//! Each row of what becomes of a packet at the gateway.
+
+use super::*;
+use crate::fabric::sieve::ROWS;
+use berth_model::HostId;
+use berth_model::network::HostAddresses;
+
+const OWN: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 1);
+
+fn flow(kind: Kind, to: &str) -> Flow {
+    let remote = to.parse().unwrap();
+    Flow { kind, network: NETWORK, guest: guest_beside(remote), remote }
+}
+
+/// Port 8080 of all addresses leads to a guest elsewhere.
+fn target() -> PortTarget {
+    let address = Ipv4Addr::new(10, 128, 0, 2);
+    PortTarget {
+        network: NetworkId::from_bytes([9; 32]),
+        subnet: Subnet { address: Ipv4Addr::new(10, 128, 0, 0), prefix: 24 },
+        gateway: Ipv4Addr::new(10, 128, 0, 1),
+        address,
+        port: 80,
+        mac: mac_of(address),
+        at: host(3),
+        alone: false,
+    }
+}
+
+fn answer(change: impl FnOnce(&mut NetworkState), kind: Kind, to: &str) -> Answer {
+    let mut state = state();
+    let port = HostPort { protocol: Protocol::Tcp, port: 8080, address: Ipv4Addr::UNSPECIFIED };
+    state.directory.ports.insert(port, target());
+    state.closed.insert("198.51.100.7".parse().unwrap());
+    state.closed_subnets.insert("198.51.100.64/28".parse().unwrap());
+    // One of the cluster, and one of another.
+    let hosts = [(2, "10.1.0.2"), (9, "10.1.0.9")].map(|(number, second)| {
+        let first = host(number).address.ip();
+        let all = [first, second.parse().unwrap()].into();
+        (HostId::from_bytes([number; 16]), HostAddresses { all, vxlan: None })
+    });
+    state.directory.hosts = [(HostId::from_bytes([2; 16]), host(2))].into();
+    state.directory.addresses = hosts.into();
+    change(&mut state);
+    let rules = Rules::new(&Fabric::new(Arc::new(state), Some(host(1))), false);
+    rules.answer(CABLE, &flow(kind, to), |address| address == OWN)
+}
+
+#[test]
+fn each_row() {
+    let published = || Answer::Published(target());
+    for (kind, to, expected) in [
+        (Kind::Udp, "172.18.0.1:53", Answer::Names),
+        (Kind::Tcp, "172.18.0.1:53", Answer::Names),
+        (Kind::Echo, "172.18.0.1:0", Answer::Pong),
+        (Kind::Tcp, "172.18.0.1:8080", published()),
+        (Kind::Tcp, "192.0.2.1:8080", published()),
+        (Kind::Tcp, "192.0.2.2:8080", published()),
+        (Kind::Udp, "172.18.0.1:8080", Answer::Refused),
+        (Kind::Tcp, "172.18.0.1:22", Answer::Refused),
+        (Kind::Tcp, "192.0.2.1:22", Answer::Refused),
+        (Kind::Udp, "192.0.2.2:7950", Answer::Refused),
+        (Kind::Echo, "192.0.2.2:0", Answer::Refused),
+        (Kind::Tcp, "10.1.0.2:8080", published()),
+        (Kind::Tcp, "10.1.0.2:22", Answer::Refused),
+        (Kind::Tcp, "10.1.0.9:8080", Answer::Refused),
+        (Kind::Tcp, "192.0.2.9:22", Answer::Refused),
+        (Kind::Tcp, "198.51.100.7:7900", Answer::Refused),
+        (Kind::Tcp, "198.51.100.70:80", Answer::Refused),
+        (Kind::Tcp, "0.1.2.3:80", Answer::Refused),
+        (Kind::Tcp, "127.0.0.1:80", Answer::Refused),
+        (Kind::Tcp, "169.254.169.254:80", Answer::Refused),
+        (Kind::Tcp, "168.63.129.16:80", Answer::Refused),
+        (Kind::Tcp, "100.100.100.200:80", Answer::Refused),
+        (Kind::Tcp, "192.0.0.192:80", Answer::Refused),
+        (Kind::Udp, "240.0.0.1:80", Answer::Refused),
+        (Kind::Tcp, "203.0.113.9:443", Answer::Outside),
+        (Kind::Udp, "203.0.113.9:443", Answer::Outside),
+        (Kind::Echo, "203.0.113.9:0", Answer::Outside),
+        (Kind::Udp, "[fd00:1::ac12:1]:53", Answer::Names),
+        (Kind::Echo, "[fd00:1::ac12:1]:0", Answer::Pong),
+        (Kind::Tcp, "[fd00:1::ac12:1]:8080", published()),
+        (Kind::Tcp, "[fd00:1::ac12:1]:22", Answer::Refused),
+        (Kind::Tcp, "[::1]:80", Answer::Refused),
+        (Kind::Tcp, "[::ffff:203.0.113.9]:80", Answer::Refused),
+        (Kind::Tcp, "[fe80::1]:80", Answer::Refused),
+        (Kind::Udp, "[ff02::1]:80", Answer::Refused),
+        (Kind::Tcp, "[fd00:ec2::254]:80", Answer::Refused),
+        (Kind::Tcp, "[64:ff9b::a9fe:a9fe]:80", Answer::Refused),
+        (Kind::Tcp, "[64:ff9b::cb00:7109]:443", Answer::Outside),
+        (Kind::Tcp, "[2001:db8::9]:443", Answer::Outside),
+    ] {
+        assert_eq!(answer(|_| {}, kind, to), expected, "{kind:?} to {to}");
+    }
+}
+
+#[test]
+fn an_internal_network_has_names_and_nothing_else() {
+    let internal = |state: &mut NetworkState| {
+        state.directory.networks.get_mut(&NETWORK).unwrap().internal = true;
+    };
+    assert_eq!(answer(internal, Kind::Udp, "172.18.0.1:53"), Answer::Names);
+    assert_eq!(answer(internal, Kind::Tcp, "172.18.0.1:8080"), Answer::Refused);
+    assert_eq!(answer(internal, Kind::Tcp, "203.0.113.9:443"), Answer::Refused);
+}
+
+#[test]
+fn each_trust_level() {
+    for row in ROWS {
+        let held = |state: &mut NetworkState| {
+            state.directory.networks.get_mut(&NETWORK).unwrap().trust = row.trust;
+        };
+        let passes = |kind, to| answer(held, kind, to) != Answer::Refused;
+        assert_eq!(passes(Kind::Tcp, "203.0.113.9:443"), row.out, "{row:?}");
+        assert_eq!(passes(Kind::Tcp, "172.18.0.1:8080"), row.out, "{row:?}");
+        assert_eq!(passes(Kind::Udp, "172.18.0.1:53"), row.trust != Trust::Closed, "{row:?}");
+    }
+}
+
+#[test]
+fn what_comes_in_the_name_of_another_is_refused() {
+    let state = Arc::new(state());
+    let rules = Rules::new(&Fabric::new(state, Some(host(1))), false);
+    let mut flow = flow(Kind::Tcp, "[2001:db8::9]:443");
+    assert_eq!(rules.answer(CABLE, &flow, |_| false), Answer::Outside);
+    // Its end is the guest's, and answers would go there.
+    flow.guest = "[fd00:2::ac12:2]:40000".parse().unwrap();
+    assert_eq!(rules.answer(CABLE, &flow, |_| false), Answer::Refused);
+}
+
+#[test]
+fn a_host_without_a_way_out_serves_ports_still() {
+    let closed = |state: &mut NetworkState| state.way_out = false;
+    assert_eq!(answer(closed, Kind::Tcp, "203.0.113.9:443"), Answer::Refused);
+    assert_eq!(answer(closed, Kind::Tcp, "172.18.0.1:8080"), Answer::Published(target()));
+}
+
+/// What the gateway says to a packet of the guest.
+async fn said(packet: &[u8]) -> Vec<u8> {
+    let (gateway, mut packets) = gateway(state(), host(1));
+    gateway.take(Origin::Cable(CABLE.into()), NETWORK, packet);
+    timeout(PATIENCE, packets.recv()).await.expect("no answer").unwrap().2
+}
+
+/// From the guest: the other way round than the gateway writes them.
+fn from_guest(kind: Kind, to: impl Into<SocketAddr>) -> Flow {
+    let to = to.into();
+    Flow { kind, network: NETWORK, guest: to, remote: guest_beside(to) }
+}
+
+#[actix_rt::test]
+async fn names_are_resolved() {
+    // One question with the number 7: the address of `web`.
+    let mut query = vec![0, 7, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
+    query.extend_from_slice(b"\x03web\0\0\x01\0\x01");
+    let packet = from_guest(Kind::Udp, SocketAddrV4::new(GATEWAY, 53));
+    let answer = said(&packets::udp(&packet, &query).unwrap()).await;
+    assert!(packets::datagram(&answer).unwrap().ends_with(&[172, 18, 0, 3]));
+
+    let mut guest = Guest::alone();
+    guest.call(SocketAddrV4::new(GATEWAY, 53));
+    guest.until(|socket| socket.may_send().then_some(())).await;
+    let mut heard = Vec::new();
+    let mut with_length = vec![0, u8::try_from(query.len()).unwrap()];
+    with_length.extend(query);
+    guest.until(|socket| socket.send_slice(&with_length).ok()).await;
+    guest
+        .until(|socket| {
+            if socket.can_recv() {
+                let taken = socket.recv(|bytes| {
+                    heard.extend_from_slice(bytes);
+                    (bytes.len(), ())
+                });
+                taken.unwrap();
+            }
+            heard.ends_with(&[172, 18, 0, 3]).then_some(())
+        })
+        .await;
+}
+
+#[actix_rt::test]
+async fn the_gateway_answers_pings() {
+    let packet = from_guest(Kind::Echo, SocketAddrV4::new(GATEWAY, 0));
+    let ping = Icmpv4Repr::EchoRequest { ident: 9, seq_no: 4, data: b"data" };
+    let sums = phy::ChecksumCapabilities::default();
+    let packet = packets::packet(&packet, IpProtocol::Icmp, ping.buffer_len(), |room| {
+        ping.emit(&mut Icmpv4Packet::new_unchecked(room), &sums);
+    });
+    let answer = said(&packet.unwrap()).await;
+    let answer = Ipv4Packet::new_checked(answer.as_slice()).unwrap();
+    assert_eq!((answer.src_addr(), answer.dst_addr()), (GATEWAY, GUEST));
+    let pong = Icmpv4Packet::new_checked(answer.payload()).unwrap();
+    let expected = Icmpv4Repr::EchoReply { ident: 9, seq_no: 4, data: b"data" };
+    assert_eq!(Icmpv4Repr::parse(&pong, &sums).unwrap(), expected);
+}
+
+#[actix_rt::test]
+async fn the_outside_is_reached_by_ipv6() {
+    let listener = TcpListener::bind("[::1]:0").await.unwrap();
+    let mut guest = Guest::alone();
+    guest.call(listener.local_addr().unwrap());
+    guest.until(|socket| socket.may_send().then_some(())).await;
+    let (mut peer, _) = listener.accept().await.unwrap();
+    peer.write_all(b"hello").await.unwrap();
+    let mut heard = [0; 5];
+    guest.until(|socket| (socket.recv_slice(&mut heard) == Ok(5)).then_some(())).await;
+    assert_eq!(&heard, b"hello");
+}
+
+/// Datagrams of any length, and answers that are as long.
+#[actix_rt::test]
+async fn datagrams_go_out_and_answers_come_back() {
+    for (own, length) in [("127.0.0.1:0", 8), ("127.0.0.1:0", 40_000), ("[::1]:0", 1000)] {
+        let peer = tokio::net::UdpSocket::bind(own).await.unwrap();
+        let address = peer.local_addr().unwrap();
+        let (gateway, mut packets) = gateway(state(), host(1));
+        let content: Vec<u8> = (0..length).map(byte).collect();
+        let question = packets::udp(&from_guest(Kind::Udp, address), &content).unwrap();
+        let say = |part: &[u8]| gateway.take(Origin::Cable(CABLE.into()), NETWORK, part);
+        fragments::cut(&question, say).unwrap();
+        let mut heard = vec![0; 65_535];
+        let received = timeout(PATIENCE, peer.recv_from(&mut heard)).await.unwrap();
+        let (heard_length, client) = received.unwrap();
+        assert!(heard[..heard_length] == content, "{heard_length} of {length} bytes");
+        peer.send_to(&content, client).await.unwrap();
+        let parts = Fragments::default();
+        let answer = loop {
+            let (_, to, part) = timeout(PATIENCE, packets.recv()).await.unwrap().unwrap();
+            assert_eq!(to, GUEST);
+            if let Some(whole) = parts.join(NETWORK, &part).unwrap() {
+                break whole.into_owned();
+            }
+        };
+        let flow = Flow::received(NETWORK, &answer).unwrap();
+        assert_eq!((flow.guest, flow.remote), (guest_beside(address), address));
+        assert!(packets::datagram(&answer) == Some(content.as_slice()), "{length} bytes");
+    }
+}
+
+#[actix_rt::test]
+async fn a_guest_that_has_spent_its_share_leaves_others_theirs() {
+    let (listener, address) = server().await;
+    let (web, word) = (Ipv4Addr::new(172, 18, 0, 4), "00000000000000bb");
+    let mut state = state();
+    let mut other = state.cables[CABLE].clone();
+    (other.nics[0].address, other.nics[0].mac) = (web, mac_of(web));
+    state.cables.insert(word.to_owned(), other);
+    let (gateway, _packets) = gateway(state, host(1));
+    let open = |guest: Ipv4Addr, port: u16| {
+        let guest = SocketAddr::new(guest.into(), port);
+        gateway.flows.open(Flow {
+            kind: Kind::Tcp,
+            network: NETWORK,
+            guest,
+            remote: address.into(),
+        })
+    };
+    let spent: Vec<_> = (1..u16::MAX).map_while(|port| open(GUEST, port)).collect();
+    assert!(spent.len() < 10_000, "{}", spent.len());
+    assert!(open(GUEST, u16::MAX).is_none());
+    assert!(open(web, 1).is_some());
+    drop((spent, listener));
+    assert!(open(GUEST, u16::MAX).is_some());
+}
+
+#[actix_rt::test]
+async fn what_a_guest_had_open_ends_with_it() {
+    let (mut guest, mut peer) = connected().await;
+    guest.wire.gateway.follow(&Fabric::new(Arc::default(), Some(host(1))));
+    let error = timeout(PATIENCE, peer.read_u8()).await.unwrap().unwrap_err();
+    assert_eq!(error.kind(), std::io::ErrorKind::ConnectionReset);
+    let wires = Arc::clone(guest.wire.gateway.flows.wires());
+    guest.until(|_| (wires.connections.load(Ordering::Relaxed) == 0).then_some(())).await;
+}

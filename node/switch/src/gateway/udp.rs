@@ -1,0 +1,136 @@
+//! UDP with guests: each pair of ends has a socket of the host, or another guest at its far end.
+//!
+//! Promises: only whom the guest spoke to can answer; a pair that is silent for a minute is closed.
+
+use super::flows::Conversation;
+use super::packets::{self, Flow, PACKET_MAX};
+use super::{Far, Questions, published};
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::time::Duration;
+use tokio::net::UdpSocket;
+use tokio::task::coop::consume_budget;
+use tokio::time::sleep;
+
+pub const SILENCE: Duration = Duration::from_secs(60);
+/// Questions of one port of a guest that wait for their answers.
+const QUESTIONS_MAX: usize = 64;
+
+/// Carries a conversation that the guest began.
+pub async fn serve(conversation: Conversation, far: Far) {
+    match far {
+        Far::Outside => {
+            if let Ok(socket) = connect(conversation.flow.remote).await {
+                exchange(conversation, &socket, packets::datagram, packets::udp).await;
+            }
+        }
+        Far::Published(target) => {
+            let kind = conversation.flow.kind;
+            let called = published::speak(conversation.flows(), kind, &target, None);
+            if let Some(called) = called {
+                pass(conversation, called).await;
+            }
+        }
+        Far::Names(questions) => resolve(conversation, &questions).await,
+    }
+}
+
+/// Carries what `content` finds in the guest's packets to `socket`, and what comes back in what
+/// `packet` makes of it.
+pub async fn exchange(
+    mut conversation: Conversation,
+    socket: &UdpSocket,
+    content: fn(&[u8]) -> Option<&[u8]>,
+    packet: fn(&Flow, &[u8]) -> Option<Vec<u8>>,
+) {
+    loop {
+        tokio::select! {
+            heard = conversation.hear() => {
+                let Some(heard) = heard else { return };
+                if let Some(content) = content(&heard) {
+                    let _lost = socket.send(content).await;
+                }
+            }
+            ready = socket.readable() => {
+                if ready.and_then(|()| receive(&conversation, socket, packet)).is_err() {
+                    return;
+                }
+                // However fast they come, others have their turn.
+                consume_budget().await;
+            }
+            () = sleep(SILENCE) => return,
+        }
+    }
+}
+
+/// Tells the guest what has come. Room for the longest datagram is here only while one is read:
+/// many pairs are silent.
+fn receive(
+    conversation: &Conversation,
+    socket: &UdpSocket,
+    packet: fn(&Flow, &[u8]) -> Option<Vec<u8>>,
+) -> io::Result<()> {
+    let mut room = [0; PACKET_MAX];
+    match socket.try_recv(&mut room) {
+        Ok(length) => {
+            if let Some(packet) = packet(&conversation.flow, &room[..length]) {
+                conversation.say(&packet);
+            }
+            Ok(())
+        }
+        // Nobody was there for the last one; somebody may be for the next.
+        Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => Ok(()),
+        Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(()),
+        Err(error) => Err(error),
+    }
+}
+
+async fn connect(remote: SocketAddr) -> io::Result<UdpSocket> {
+    let any: IpAddr = match remote {
+        SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
+        SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
+    };
+    let socket = UdpSocket::bind((any, 0)).await?;
+    socket.connect(remote).await?;
+    Ok(socket)
+}
+
+/// Carries datagrams from guest to guest.
+async fn pass(mut one: Conversation, mut other: Conversation) {
+    loop {
+        let (heard, to) = tokio::select! {
+            heard = one.hear() => (heard, &other),
+            heard = other.hear() => (heard, &one),
+            () = sleep(SILENCE) => return,
+        };
+        let Some(heard) = heard else { return };
+        let content = packets::datagram(&heard);
+        if let Some(packet) = content.and_then(|content| packets::udp(&to.flow, content)) {
+            to.say(&packet);
+        }
+    }
+}
+
+/// Answers questions about names, each when its answer is there.
+async fn resolve(mut conversation: Conversation, questions: &Questions) {
+    let mut asked = FuturesUnordered::new();
+    loop {
+        tokio::select! {
+            heard = conversation.hear(), if asked.len() < QUESTIONS_MAX => {
+                let Some(heard) = heard else { return };
+                asked.push(async move {
+                    questions.ask(packets::datagram(&heard)?, false).await
+                });
+            }
+            Some(answer) = asked.next() => {
+                let packet = answer.and_then(|answer| packets::udp(&conversation.flow, &answer));
+                if let Some(packet) = packet {
+                    conversation.say(&packet);
+                }
+            }
+            () = sleep(SILENCE) => return,
+        }
+    }
+}

@@ -1,0 +1,273 @@
+//! What rules are made of: parts of frames, held against values and sets. Pure.
+//!
+//! ```text
+//! rule().is(KIND, IP).not_among(&[OUT_OF, FROM_ADDRESS], "fellows").lost(Lost::Trust)
+//! ether type ip iifname . ip saddr != @fellows counter drop comment "trust"
+//! ```
+//! A key of several parts lies in the kernel's registers one behind the other, each from a whole
+//! word of 4 bytes on; that is how [`super::sets`] writes its elements, too.
+
+use crate::fabric::Lost;
+use netlink_packet_core::DefaultNla;
+use netlink_packet_netfilter::nftables::{
+    Bitwise, ChecksumType, Cmp, DataAttribute, Expressions, Immediate, Lookup, Meta, MetaKey,
+    Operator, Payload, Register, Verdict, VerdictAttribute,
+};
+
+/// Heads that offsets count from.
+const LINK: u32 = 0;
+const NETWORK: u32 = 1;
+const TRANSPORT: u32 = 2;
+/// The first register of one word; there are 16.
+const WORDS: u32 = 8;
+const WORD: u32 = 4;
+/// Interfaces have names of at most 15 bytes, and a 0.
+pub const NAME: u32 = 16;
+/// The lookup is true if nothing is found.
+const INVERTED: u32 = 1;
+const DROP: Verdict = Verdict::Other(0);
+const ACCEPT: Verdict = Verdict::Other(1);
+
+/// Of a frame, or of what the kernel knows beside it.
+#[derive(Clone, Copy)]
+pub enum Part {
+    Known {
+        key: MetaKey,
+        length: u32,
+    },
+    Read {
+        base: u32,
+        offset: u32,
+        length: u32,
+    },
+    /// Of the IPv6 head that fragments have.
+    ReadFragment {
+        offset: u32,
+        length: u32,
+    },
+}
+
+pub const OUT_OF: Part = Part::Known { key: MetaKey::Iifname, length: NAME };
+pub const INTO: Part = Part::Known { key: MetaKey::Oifname, length: NAME };
+pub const LAYER: Part = Part::Known { key: MetaKey::Nfproto, length: 1 };
+pub const PROTOCOL: Part = Part::Known { key: MetaKey::L4Proto, length: 1 };
+pub const TO_MAC: Part = Part::Read { base: LINK, offset: 0, length: 6 };
+pub const FROM_MAC: Part = Part::Read { base: LINK, offset: 6, length: 6 };
+pub const KIND: Part = Part::Read { base: LINK, offset: 12, length: 2 };
+pub const ARP_MAC: Part = Part::Read { base: NETWORK, offset: 8, length: 6 };
+pub const ARP_ADDRESS: Part = Part::Read { base: NETWORK, offset: 14, length: 4 };
+pub const FRAGMENT: Part = Part::Read { base: NETWORK, offset: 6, length: 2 };
+pub const FROM_ADDRESS: Part = Part::Read { base: NETWORK, offset: 12, length: 4 };
+pub const TO_ADDRESS: Part = Part::Read { base: NETWORK, offset: 16, length: 4 };
+pub const FRAGMENT6: Part = Part::ReadFragment { offset: 2, length: 2 };
+pub const FROM_ADDRESS6: Part = Part::Read { base: NETWORK, offset: 8, length: 16 };
+pub const TO_ADDRESS6: Part = Part::Read { base: NETWORK, offset: 24, length: 16 };
+pub const FROM_PORT: Part = Part::Read { base: TRANSPORT, offset: 0, length: 2 };
+pub const TO_PORT: Part = Part::Read { base: TRANSPORT, offset: 2, length: 2 };
+pub const UDP_CHECKSUM: Part = Part::Read { base: TRANSPORT, offset: 6, length: 2 };
+pub const TCP_FLAGS: Part = Part::Read { base: TRANSPORT, offset: 13, length: 1 };
+pub const ICMP_TYPE: Part = Part::Read { base: TRANSPORT, offset: 0, length: 1 };
+/// Whose MAC a neighbour announces.
+pub const ND_TARGET: Part = Part::Read { base: TRANSPORT, offset: 8, length: 16 };
+
+/// Steps that a frame goes through until one is not true of it.
+pub struct Rule {
+    pub steps: Vec<Expressions>,
+    /// Why it drops frames, if it counts them.
+    pub lost: Option<Lost>,
+}
+
+pub fn rule() -> Rule {
+    Rule { steps: Vec::new(), lost: None }
+}
+
+impl Rule {
+    pub fn is(self, part: Part, value: &[u8]) -> Rule {
+        self.step(part.load(0)).compare(Operator::Equal, value)
+    }
+
+    pub fn differs(self, part: Part, value: &[u8]) -> Rule {
+        self.step(part.load(0)).compare(Operator::NotEqual, value)
+    }
+
+    /// Some bit of these.
+    pub fn has(self, part: Part, bits: &[u8]) -> Rule {
+        self.masked_is_not(part, bits, &vec![0; bits.len()])
+    }
+
+    pub fn masked_is_not(self, part: Part, mask: &[u8], value: &[u8]) -> Rule {
+        let masked = Expressions::Bitwise(vec![
+            Bitwise::SourceRegister(register(0)),
+            Bitwise::DestinationRegister(register(0)),
+            Bitwise::Length(part.length()),
+            Bitwise::Mask(DataAttribute::Value(mask.to_vec())),
+            Bitwise::Xor(DataAttribute::Value(vec![0; mask.len()])),
+        ]);
+        self.step(part.load(0)).step(masked).compare(Operator::NotEqual, value)
+    }
+
+    pub fn among(self, key: &[Part], set: &str) -> Rule {
+        self.key(key).step(Expressions::Lookup(vec![
+            Lookup::Set(set.to_owned()),
+            Lookup::SourceRegister(register(0)),
+        ]))
+    }
+
+    pub fn not_among(self, key: &[Part], set: &str) -> Rule {
+        self.key(key).step(Expressions::Lookup(vec![
+            Lookup::Set(set.to_owned()),
+            Lookup::SourceRegister(register(0)),
+            Lookup::Flags(INVERTED),
+        ]))
+    }
+
+    /// Puts the key into a set, or makes it young again there.
+    pub fn remember(self, key: &[Part], set: &str) -> Rule {
+        const SET_NAME: u16 = 1;
+        const OPERATION: u16 = 3;
+        const KEY: u16 = 4;
+        const UPDATE: u32 = 1;
+        let name = [set.as_bytes(), &[0]].concat();
+        self.key(key).step(Expressions::Other {
+            expression_type: "dynset".to_owned(),
+            attributes: vec![
+                DefaultNla::new(SET_NAME, name),
+                number(OPERATION, UPDATE),
+                number(KEY, register(0).into()),
+            ],
+        })
+    }
+
+    /// Writes what the map has for the key into `port`. `checksum` is where the protocol has one that
+    /// is to be right again.
+    pub fn renumber(self, key: &[Part], map: &str, port: Part, checksum: Option<u32>) -> Rule {
+        let found = Expressions::Lookup(vec![
+            Lookup::Set(map.to_owned()),
+            Lookup::SourceRegister(register(0)),
+            Lookup::DestinationRegister(register(0)),
+        ]);
+        let mut written = vec![
+            Payload::SourceRegister(register(0)),
+            Payload::Base(TRANSPORT),
+            Payload::Offset(port.offset()),
+            Payload::Len(port.length()),
+        ];
+        if let Some(at) = checksum {
+            written.extend([Payload::CsumType(ChecksumType::Inet), Payload::CsumOffset(at)]);
+        }
+        self.key(key).step(found).step(Expressions::Payload(written))
+    }
+
+    pub fn accept(self) -> Rule {
+        self.end(ACCEPT, None)
+    }
+
+    /// Goes on behind this rule when that chain has ended.
+    pub fn jump(self, chain: &str) -> Rule {
+        self.end(Verdict::Jump, Some(chain))
+    }
+
+    pub fn goto(self, chain: &str) -> Rule {
+        self.end(Verdict::Goto, Some(chain))
+    }
+
+    pub fn dropped(self) -> Rule {
+        self.end(DROP, None)
+    }
+
+    /// Drops the frame and counts it.
+    pub fn lost(mut self, lost: Lost) -> Rule {
+        self.lost = Some(lost);
+        let counter =
+            Expressions::Other { expression_type: "counter".to_owned(), attributes: Vec::new() };
+        self.step(counter).dropped()
+    }
+
+    fn key(mut self, parts: &[Part]) -> Rule {
+        let mut word = 0;
+        for part in parts {
+            self.steps.push(part.load(word));
+            word += part.length().div_ceil(WORD);
+        }
+        self
+    }
+
+    fn compare(self, operator: Operator, value: &[u8]) -> Rule {
+        self.step(Expressions::Cmp(vec![
+            Cmp::SourceRegister(register(0)),
+            Cmp::Op(operator),
+            Cmp::Data(DataAttribute::Value(value.to_vec())),
+        ]))
+    }
+
+    fn end(self, verdict: Verdict, chain: Option<&str>) -> Rule {
+        let chain = chain.map(|chain| VerdictAttribute::Chain(chain.to_owned()));
+        let verdict = [VerdictAttribute::Code(verdict)].into_iter().chain(chain).collect();
+        self.step(Expressions::Immediate(vec![
+            Immediate::DestinationRegister(Register::Verdict),
+            Immediate::Data(DataAttribute::Verdict(verdict)),
+        ]))
+    }
+
+    fn step(mut self, step: Expressions) -> Rule {
+        self.steps.push(step);
+        self
+    }
+}
+
+impl Part {
+    fn length(self) -> u32 {
+        match self {
+            Part::Known { length, .. }
+            | Part::Read { length, .. }
+            | Part::ReadFragment { length, .. } => length,
+        }
+    }
+
+    fn offset(self) -> u32 {
+        match self {
+            Part::Known { .. } => 0,
+            Part::Read { offset, .. } | Part::ReadFragment { offset, .. } => offset,
+        }
+    }
+
+    fn load(self, word: u32) -> Expressions {
+        match self {
+            Part::Known { key, .. } => {
+                Expressions::Meta(vec![Meta::DestinationRegister(register(word)), Meta::Key(key)])
+            }
+            Part::Read { base, offset, length } => Expressions::Payload(vec![
+                Payload::DestinationRegister(register(word)),
+                Payload::Base(base),
+                Payload::Offset(offset),
+                Payload::Len(length),
+            ]),
+            Part::ReadFragment { offset, length } => {
+                const REGISTER: u16 = 1;
+                const HEAD: u16 = 2;
+                const OFFSET: u16 = 3;
+                const LENGTH: u16 = 4;
+                /// The protocol number of that head.
+                const FRAGMENT_HEAD: u8 = 44;
+                Expressions::Other {
+                    expression_type: "exthdr".to_owned(),
+                    attributes: vec![
+                        number(REGISTER, register(word).into()),
+                        DefaultNla::new(HEAD, vec![FRAGMENT_HEAD]),
+                        number(OFFSET, offset),
+                        number(LENGTH, length),
+                    ],
+                }
+            }
+        }
+    }
+}
+
+fn register(word: u32) -> Register {
+    Register::from(WORDS + word)
+}
+
+/// An attribute; the kernel wants the highest byte first.
+pub fn number(kind: u16, value: u32) -> DefaultNla {
+    DefaultNla::new(kind, value.to_be_bytes().to_vec())
+}

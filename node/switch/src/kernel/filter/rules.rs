@@ -1,0 +1,225 @@
+//! The chains of both tables, as data: `rules.nft` beside it says the same in the words of `nft`.
+//! Pure.
+//!
+//! ```text
+//! prerouting ─► machine           its own MAC and addresses, and whom its trust level lets it ask
+//! input                           nothing of a network is for this host
+//! forward                         tags go to trunks and come from there
+//! postrouting ─► guarded ─► ports who may ask it; ports that have other numbers inside
+//! ```
+//! Promises: a chain is the same whatever machines there are. Does not: know them; that is
+//! [`super::sets`]'s.
+
+use super::expressions::{
+    ARP_ADDRESS, ARP_MAC, FRAGMENT, FRAGMENT6, FROM_ADDRESS, FROM_ADDRESS6, FROM_MAC, FROM_PORT,
+    ICMP_TYPE, INTO, KIND, LAYER, ND_TARGET, OUT_OF, PROTOCOL, Part, Rule, TCP_FLAGS, TO_ADDRESS,
+    TO_ADDRESS6, TO_MAC, TO_PORT, UDP_CHECKSUM, rule,
+};
+use crate::fabric::Lost;
+use berth_model::network::GATEWAY_MAC;
+use netlink_packet_netfilter::NetfilterProtoFamily;
+use netlink_packet_netfilter::nftables::InetHookNumber;
+
+/// Of frames that bridges carry.
+pub const BRIDGE: NetfilterProtoFamily = NetfilterProtoFamily::Bridge;
+/// Of packets for this host.
+pub const HOST: NetfilterProtoFamily = NetfilterProtoFamily::Inet;
+
+/// EtherTypes.
+const IP: &[u8] = &[0x08, 0x00];
+const ARP: &[u8] = &[0x08, 0x06];
+const IP6: &[u8] = &[0x86, 0xdd];
+const TAGGED: &[u8] = &[0x81, 0x00];
+/// Broadcast and multicast have this bit in their MACs.
+const GROUP: &[u8] = &[1, 0, 0, 0, 0, 0];
+/// Protocols in IP.
+const TCP: &[u8] = &[6];
+const UDP: &[u8] = &[17];
+const ICMP: &[u8] = &[1];
+const ICMP6: &[u8] = &[58];
+/// Messages of ICMP, and of ICMPv6.
+const ECHO: &[u8] = &[8];
+const ECHO6: &[u8] = &[128];
+const ROUTER: &[u8] = &[134];
+const NEIGHBOUR: &[u8] = &[136];
+const REDIRECT: &[u8] = &[137];
+const SOLICITATION: &[u8] = &[135];
+/// Ports of DHCP.
+const SERVER: &[u8] = &[0, 67];
+const CLIENT: &[u8] = &[0, 68];
+/// Of a datagram that has no checksum.
+const NONE: &[u8] = &[0, 0];
+
+pub struct Chain {
+    pub family: NetfilterProtoFamily,
+    pub name: &'static str,
+    /// Where the kernel calls it, and when among others there; else other chains do.
+    pub hook: Option<(InetHookNumber, i32)>,
+    pub rules: Vec<Rule>,
+}
+
+pub fn chains() -> Vec<Chain> {
+    let chain = |name, hook, rules| Chain { family: BRIDGE, name, hook, rules };
+    vec![
+        chain("prerouting", Some((InetHookNumber::PreRouting, -200)), prerouting()),
+        chain("machine", None, machine()),
+        chain("input", Some((InetHookNumber::LocalIn, -200)), input()),
+        chain("forward", Some((InetHookNumber::Forward, 0)), forward()),
+        chain("postrouting", Some((InetHookNumber::PostRouting, 0)), postrouting()),
+        chain("guarded", None, guarded()),
+        chain("ports", None, ports()),
+        Chain {
+            family: HOST,
+            name: "input",
+            hook: Some((InetHookNumber::LocalIn, 0)),
+            rules: vec![
+                strangers(2, FROM_ADDRESS, "hosts"),
+                strangers(10, FROM_ADDRESS6, "hosts6"),
+            ],
+        },
+    ]
+}
+
+fn prerouting() -> Vec<Rule> {
+    vec![
+        // Else a station on the building's network passes for our gateway, which all levels trust.
+        rule().is(FROM_MAC, &GATEWAY_MAC).not_among(&[OUT_OF], "trunks").lost(Lost::Mac),
+        rule().among(&[OUT_OF], "machines").jump("machine"),
+    ]
+}
+
+fn machine() -> Vec<Rule> {
+    let mut rules = vec![
+        rule().not_among(&[OUT_OF, FROM_MAC], "macs").lost(Lost::Mac),
+        // Of other NICs than the first: the switch looks at them.
+        rule().is(KIND, TAGGED).accept(),
+        rule().has(TO_MAC, GROUP).among(&[OUT_OF], "loud").lost(Lost::TooMany),
+        rule().differs(KIND, ARP).among(&[OUT_OF], "slow_out").lost(Lost::Full),
+        sender(ARP, &[OUT_OF, ARP_MAC, ARP_ADDRESS], "senders"),
+        sender(IP, &[OUT_OF, FROM_MAC, FROM_ADDRESS], "senders"),
+        rule().is(KIND, IP6).not_among(&[OUT_OF], "speakers6").lost(Lost::Receiver),
+        sender(IP6, &[OUT_OF, FROM_MAC, FROM_ADDRESS6], "senders6"),
+        // Whoever announces a router misleads all others.
+        icmp6().is(ICMP_TYPE, ROUTER).lost(Lost::Address),
+        icmp6().is(ICMP_TYPE, REDIRECT).lost(Lost::Address),
+        announced(),
+        rule().differs(KIND, ARP).differs(KIND, IP).differs(KIND, IP6).lost(Lost::Receiver),
+        rule().among(&[OUT_OF], "closed").lost(Lost::Trust),
+        begins_inside(IP).lost(Lost::Trust),
+        begins_inside(IP6).differs(PROTOCOL, ICMP6).lost(Lost::Trust),
+        // The gateway is found by it.
+        begins_inside(IP6).is(PROTOCOL, ICMP6).differs(ICMP_TYPE, SOLICITATION).lost(Lost::Trust),
+        leaves(IP, TO_ADDRESS, "fellows"),
+        leaves(IP6, TO_ADDRESS6, "fellows6"),
+    ];
+    rules.extend(renumbered(OUT_OF, FROM_PORT, "back"));
+    rules.push(rule().among(&[OUT_OF], "open").accept());
+    rules.extend(speaks(IP, TO_ADDRESS, "spoken"));
+    rules.extend(speaks(IP6, TO_ADDRESS6, "spoken6"));
+    rules
+}
+
+/// The host answers ARP for each of its addresses on each of its interfaces, bridges too: without
+/// this a guest, here or behind a vxlan, reaches all that the host serves.
+fn input() -> Vec<Rule> {
+    vec![rule().among(&[OUT_OF], "sealed").dropped()]
+}
+
+/// Without these a frame comes out at another machine of the first NIC's network, which takes it
+/// for one of the network that has the tag there. Bridges of others may carry tags as they like.
+fn forward() -> Vec<Rule> {
+    let tagged = || rule().is(KIND, TAGGED);
+    vec![
+        tagged().among(&[OUT_OF], "machines").not_among(&[INTO], "trunks").lost(Lost::Tag),
+        tagged().not_among(&[OUT_OF], "trunks").among(&[INTO], "machines").lost(Lost::Tag),
+    ]
+}
+
+fn postrouting() -> Vec<Rule> {
+    vec![rule().among(&[INTO], "machines").jump("guarded")]
+}
+
+fn guarded() -> Vec<Rule> {
+    let udp = |kind| rule().is(KIND, kind).is(PROTOCOL, UDP);
+    vec![
+        rule().differs(KIND, IP).differs(KIND, IP6).accept(),
+        rule().among(&[INTO], "slow_into").lost(Lost::Full),
+        rule().among(&[INTO], "closed").lost(Lost::Trust),
+        // The switch has looked at it.
+        rule().is(FROM_MAC, &GATEWAY_MAC).accept(),
+        rule().among(&[INTO], "open").goto("ports"),
+        // Whoever is asked to renew an address may be another than has lent it.
+        udp(IP).is(FROM_PORT, SERVER).is(TO_PORT, CLIENT).among(&[INTO], "lent").accept(),
+        // Later fragments say nothing of ports, and are worth nothing without the first.
+        rule().is(KIND, IP).has(FRAGMENT, &[0x1f, 0xff]).accept(),
+        rule().is(KIND, IP6).has(FRAGMENT6, &[0xff, 0xf8]).accept(),
+        // All of TCP but the first packet of a connection: SYN without ACK.
+        rule().is(PROTOCOL, TCP).masked_is_not(TCP_FLAGS, &[0x12], &[0x02]).goto("ports"),
+        udp(IP).among(&[INTO, FROM_ADDRESS, FROM_PORT, TO_PORT], "spoken").goto("ports"),
+        udp(IP6).among(&[INTO, FROM_ADDRESS6, FROM_PORT, TO_PORT], "spoken6").goto("ports"),
+        rule().is(KIND, IP).is(PROTOCOL, ICMP).differs(ICMP_TYPE, ECHO).accept(),
+        icmp6().differs(ICMP_TYPE, ECHO6).accept(),
+        rule().is(KIND, IP).among(&[INTO, FROM_ADDRESS], "fellows").accept(),
+        rule().is(KIND, IP6).among(&[INTO, FROM_ADDRESS6], "fellows6").accept(),
+        rule().among(&[INTO, PROTOCOL, TO_PORT], "published").goto("ports"),
+        rule().lost(Lost::Trust),
+    ]
+}
+
+fn ports() -> Vec<Rule> {
+    renumbered(INTO, TO_PORT, "renumber").into()
+}
+
+fn icmp6() -> Rule {
+    rule().is(KIND, IP6).is(PROTOCOL, ICMP6)
+}
+
+/// Drops what does not come from whom it says.
+fn sender(kind: &[u8], key: &[Part], set: &str) -> Rule {
+    rule().is(KIND, kind).not_among(key, set).lost(Lost::Address)
+}
+
+/// Of one that speaks with the outside alone, to others on its network.
+fn begins_inside(kind: &[u8]) -> Rule {
+    rule().is(KIND, kind).among(&[OUT_OF], "outbound").differs(TO_MAC, &GATEWAY_MAC)
+}
+
+/// Drops what one that speaks with peers alone sends to others.
+fn leaves(kind: &[u8], to: Part, fellows: &str) -> Rule {
+    let sent = rule().is(KIND, kind).among(&[OUT_OF], "peers");
+    sent.not_among(&[OUT_OF, to], fellows).lost(Lost::Trust)
+}
+
+/// A machine tells its MAC for its own addresses alone. `nft` has no words for this rule.
+fn announced() -> Rule {
+    let said = icmp6().is(ICMP_TYPE, NEIGHBOUR);
+    said.not_among(&[OUT_OF, FROM_MAC, ND_TARGET], "senders6").lost(Lost::Address)
+}
+
+/// Remembers whom a machine spoke with by UDP, but not more than a few of them a second: the set
+/// is everybody's.
+fn speaks(kind: &[u8], to: Part, set: &str) -> [Rule; 2] {
+    let key = [OUT_OF, to, TO_PORT, FROM_PORT];
+    let udp = || rule().is(KIND, kind).is(PROTOCOL, UDP);
+    [
+        udp().not_among(&key, set).among(&[OUT_OF], "talkative").lost(Lost::TooMany),
+        udp().remember(&key, set),
+    ]
+}
+
+/// Gives a port the number that `map` has for it, if it has one.
+fn renumbered(interface: Part, port: Part, map: &str) -> [Rule; 3] {
+    let key = [interface, PROTOCOL, port];
+    let udp = || rule().is(PROTOCOL, UDP);
+    [
+        rule().is(PROTOCOL, TCP).renumber(&key, map, port, Some(16)),
+        udp().is(UDP_CHECKSUM, NONE).renumber(&key, map, port, None),
+        udp().differs(UDP_CHECKSUM, NONE).renumber(&key, map, port, Some(6)),
+    ]
+}
+
+/// Drops what comes to our vxlan from none of our hosts. `layer` is the number of IPv4 or IPv6.
+fn strangers(layer: u8, from: Part, hosts: &str) -> Rule {
+    let arrived = rule().is(LAYER, &[layer]).is(PROTOCOL, UDP).among(&[TO_PORT], "vxlans");
+    arrived.not_among(&[from], hosts).lost(Lost::Mac)
+}

@@ -1,0 +1,81 @@
+//! How much NICs of machines with taps may send and get where no rule of the kernel sees it: frames
+//! with tags, and those that go past the bridge. What is too much is dropped, as the kernel does.
+
+use crate::fabric::rate::Bucket;
+use std::collections::BTreeMap;
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// As the guest sees it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Toward {
+    Others,
+    Guest,
+}
+
+pub struct Limits {
+    began: Instant,
+    /// By machines' words and slots.
+    held: Mutex<BTreeMap<(String, u8, Toward), Limit>>,
+}
+
+struct Limit {
+    /// A second.
+    bytes: u64,
+    bucket: Bucket,
+    /// The next frame passes from then on.
+    open: Duration,
+}
+
+impl Limits {
+    pub fn new() -> Limits {
+        Limits { began: Instant::now(), held: Mutex::default() }
+    }
+
+    /// Whether a frame passes at so many bytes a second; 0 is no limit.
+    pub fn passes(&self, word: &str, slot: u8, toward: Toward, bytes: u64, length: usize) -> bool {
+        if bytes == 0 {
+            return true;
+        }
+        let now = self.began.elapsed();
+        let new = || Limit { bytes, bucket: Bucket::new(bytes), open: now };
+        let mut held = self.held.lock().unwrap_or_else(PoisonError::into_inner);
+        let limit = held.entry((word.to_owned(), slot, toward)).or_insert_with(new);
+        if limit.bytes != bytes {
+            *limit = new();
+        }
+        let passes = limit.open <= now;
+        if passes {
+            limit.open = now + limit.bucket.pause(length, now);
+        }
+        passes
+    }
+
+    /// Forgets machines that are gone.
+    pub fn keep(&self, is_there: impl Fn(&str) -> bool) {
+        let mut held = self.held.lock().unwrap_or_else(PoisonError::into_inner);
+        held.retain(|(word, ..), _| is_there(word));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_nic_gets_through_what_it_may_and_no_more() {
+        tokio::time::pause();
+        let limits = Limits::new();
+        let mut passed = 0;
+        for _ in 0..10_000 {
+            passed += u32::from(limits.passes("a", 1, Toward::Others, 1_000_000, 1000));
+            assert!(limits.passes("a", 2, Toward::Others, 0, 1000));
+            tokio::time::advance(Duration::from_micros(100)).await;
+        }
+        // Ten times as much was tried in this second.
+        assert!((950..=1050).contains(&passed), "{passed}");
+        assert!(limits.passes("b", 1, Toward::Others, 1_000_000, 1000));
+        assert!(limits.passes("a", 1, Toward::Guest, 1_000_000, 1000));
+    }
+}

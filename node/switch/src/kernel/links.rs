@@ -1,0 +1,383 @@
+//! Bridges, their ports and their neighbours in the kernel, made what the plan says, whatever is
+//! there: also what a switch left that was killed.
+//!
+//! Promises: only interfaces with names of ours are touched, and those that somebody names; what is
+//! right already stays untouched; a bridge that fails holds up no other. Does not: run `ip`; make
+//! taps, which live as long as whoever has them open.
+
+use super::plan::{Behind, Bridge, Plan, Port, far_name};
+use super::seen::{self, Link, Seen};
+use crate::wires::Task;
+use futures_util::TryStreamExt as _;
+use rtnetlink::packet_route::AddressFamily;
+use rtnetlink::packet_route::link::{
+    AfSpecInet, AfSpecInet6, AfSpecUnspec, BridgeStpState, In6AddrGenMode, InetDevConf,
+    InfoBridgePort, InfoVxlan, LinkAttribute,
+};
+use rtnetlink::packet_route::neighbour::{
+    NeighbourAddress, NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState,
+};
+use rtnetlink::{
+    Error, Handle, LinkBridge, LinkBridgePort, LinkMessageBuilder, LinkUnspec, LinkVeth, LinkVxlan,
+};
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
+use std::pin::pin;
+
+/// The highest value of `arp_ignore`.
+const ANSWER_NOBODY: i32 = 8;
+
+pub struct Links {
+    handle: Handle,
+    /// Reads what the kernel answers.
+    _answering: Task,
+}
+
+/// What the kernel did not do.
+#[derive(Debug, thiserror::Error)]
+#[error("cannot {what} interface {interface}")]
+pub struct LinkTrouble {
+    pub what: &'static str,
+    pub interface: String,
+    #[source]
+    pub source: Box<Error>,
+}
+
+impl Links {
+    /// Call it inside a runtime, whose task answers for the socket.
+    pub fn open() -> io::Result<Links> {
+        let (connection, handle, _) = rtnetlink::new_connection()?;
+        Ok(Links { handle, _answering: Task::spawn(connection) })
+    }
+
+    /// Taps that are not there are left out.
+    pub async fn follow(&self, plan: &Plan) -> Result<(), LinkTrouble> {
+        let mut seen = Seen::read(&self.handle).await.map_err(cannot("read", "list"))?;
+        let ports: BTreeSet<&String> =
+            plan.bridges.values().flat_map(|bridge| bridge.ports.keys()).collect();
+        self.remove(&mut seen, |name, _| ports.contains(name) || plan.bridges.contains_key(name))
+            .await?;
+        let mut first = Ok(());
+        for (name, bridge) in &plan.bridges {
+            let made = self.make(name, bridge, &seen).await;
+            first = first.and(made);
+        }
+        first
+    }
+
+    /// Makes the interface a port of the bridge, which is made if it is not there, and brings both
+    /// up.
+    pub async fn enslave(&self, interface: &str, bridge: &str) -> Result<(), LinkTrouble> {
+        let index = match self.find(bridge).await {
+            Ok(found) => {
+                self.bring_up(bridge, found.index).await?;
+                found.index
+            }
+            Err(_) => self.make_bridge(bridge).await?,
+        };
+        let port = self.find(interface).await.map_err(cannot("find", interface))?;
+        self.join(interface, &port, index, &[]).await
+    }
+
+    /// Removes bridges that an earlier switch left and that no machine is on.
+    pub async fn sweep(&self) -> Result<(), LinkTrouble> {
+        let mut seen = Seen::read(&self.handle).await.map_err(cannot("read", "list"))?;
+        let taps = seen.links.iter().filter(|(name, _)| is_machine(name));
+        let used: BTreeSet<u32> = taps.filter_map(|(_, tap)| tap.bridge).collect();
+        let is_used = |link: &Link| {
+            used.contains(&link.index) || link.bridge.is_some_and(|bridge| used.contains(&bridge))
+        };
+        self.remove(&mut seen, |_, link| is_used(link)).await
+    }
+
+    /// Removes what we made and is not to stay, and takes such taps off their bridges.
+    async fn remove(
+        &self,
+        seen: &mut Seen,
+        stays: impl Fn(&String, &Link) -> bool,
+    ) -> Result<(), LinkTrouble> {
+        let gone: Vec<String> = seen
+            .links
+            .iter()
+            .filter(|(name, link)| {
+                let is_on = is_machine(name) && link.bridge.is_some();
+                (is_on || is_made(name)) && !stays(name, link)
+            })
+            .map(|(name, _)| name.clone())
+            .collect();
+        for name in gone {
+            let Some(link) = seen.links.get(&name) else { continue };
+            let done = if is_made(&name) {
+                self.handle.link().del(link.index).execute().await
+            } else {
+                let alone = LinkUnspec::new_with_index(link.index).nocontroller().down().build();
+                self.handle.link().change(alone).execute().await
+            };
+            // What is gone already went with its other end, or with its machine.
+            done.or_else(unless(libc::ENODEV)).map_err(cannot("remove", &name))?;
+            seen.links.remove(&name);
+        }
+        Ok(())
+    }
+
+    async fn make(&self, name: &str, bridge: &Bridge, seen: &Seen) -> Result<(), LinkTrouble> {
+        let index = match seen.links.get(name) {
+            Some(link) if link.is_up => link.index,
+            Some(_) | None => self.make_bridge(name).await?,
+        };
+        let mut ports = BTreeMap::new();
+        for (name, port) in &bridge.ports {
+            if let Some(link) = self.make_port(name, port, bridge, seen).await? {
+                self.join(name, &link, index, &options(port)).await?;
+                ports.insert(name.as_str(), (link.index, port));
+            }
+        }
+        self.tell_macs(name, index, bridge, &ports, seen).await?;
+        self.tell_neighbours(name, index, bridge, seen).await
+    }
+
+    /// Of a bridge that is up.
+    async fn make_bridge(&self, name: &str) -> Result<u32, LinkTrouble> {
+        let bridge = LinkMessageBuilder::<LinkBridge>::new(name)
+            .stp_state(BridgeStpState::Disabled)
+            .forward_delay(0)
+            .mcast_snooping(false);
+        let made = self.handle.link().add(bridge.build()).execute().await;
+        made.or_else(unless(libc::EEXIST)).map_err(cannot("make", name))?;
+        let index = self.find(name).await.map_err(cannot("find", name))?.index;
+        self.silence(index).await;
+        self.bring_up(name, index).await?;
+        Ok(index)
+    }
+
+    /// `None` for a tap that nobody has open.
+    async fn make_port(
+        &self,
+        name: &str,
+        port: &Port,
+        bridge: &Bridge,
+        seen: &Seen,
+    ) -> Result<Option<Link>, LinkTrouble> {
+        let there = seen.links.get(name);
+        match port {
+            Port::Machine { .. } | Port::Trunk => return Ok(there.cloned()),
+            Port::Vxlan { id, port, from } => {
+                if let Some(link) = there {
+                    let has = |option| link.vxlan.contains(&option);
+                    if has(InfoVxlan::Port(*port)) && from.map(InfoVxlan::Local).is_none_or(has) {
+                        return Ok(Some(link.clone()));
+                    }
+                    let removed = self.handle.link().del(link.index).execute().await;
+                    removed.map_err(cannot("remove", name))?;
+                }
+                let vxlan = LinkVxlan::new(name, *id).port(*port).learning(false);
+                let vxlan = vxlan.local(from.unwrap_or(Ipv4Addr::UNSPECIFIED));
+                let made = self.handle.link().add(vxlan.build()).execute().await;
+                made.map_err(cannot("make", name))?;
+            }
+            Port::Uplink { bridge: host } => {
+                let far = far_name(bridge.number);
+                if there.is_none() {
+                    let pair = LinkVeth::new(name, &far).build();
+                    let made = self.handle.link().add(pair).execute().await;
+                    made.map_err(cannot("make", name))?;
+                }
+                let host = self.find(host).await.map_err(cannot("find", host))?;
+                let end = self.find(&far).await.map_err(cannot("find", &far))?;
+                self.join(&far, &end, host.index, &[]).await?;
+            }
+        }
+        self.find(name).await.map(Some).map_err(cannot("find", name))
+    }
+
+    /// Makes it a port, with these options before the first frame passes, and brings it up.
+    async fn join(
+        &self,
+        name: &str,
+        link: &Link,
+        bridge: u32,
+        options: &[InfoBridgePort],
+    ) -> Result<(), LinkTrouble> {
+        let is_port = link.bridge == Some(bridge);
+        if !is_port {
+            let port = LinkUnspec::new_with_index(link.index).controller(bridge).build();
+            let joined = self.handle.link().change(port).execute().await;
+            joined.map_err(cannot("connect", name))?;
+        }
+        if options.iter().any(|option| !is_port || !link.options.contains(option)) {
+            let port = LinkBridgePort::new(link.index);
+            let add = LinkMessageBuilder::<LinkBridgePort>::append_info_data;
+            let port = options.iter().cloned().fold(port, add);
+            let set = self.handle.link().set_port(port.build()).execute().await;
+            set.map_err(cannot("set up", name))?;
+        }
+        if link.is_up {
+            return Ok(());
+        }
+        self.silence(link.index).await;
+        self.bring_up(name, link.index).await
+    }
+
+    /// The host itself is not on these networks: else it would tell by ARP that its addresses are
+    /// there, and give itself another by IPv6.
+    async fn silence(&self, index: u32) {
+        let mut quiet = InetDevConf::default();
+        quiet.arp_ignore = ANSWER_NOBODY;
+        let quiet = AfSpecUnspec::Inet(vec![AfSpecInet::DevConfRequest(quiet)]);
+        let none = AfSpecInet6::AddrGenMode(In6AddrGenMode::None);
+        for part in [quiet, AfSpecUnspec::Inet6(vec![none])] {
+            let part = LinkAttribute::AfSpecUnspec(vec![part]);
+            let silent = LinkUnspec::new_with_index(index).append_extra_attribute(part).build();
+            // A kernel without IPv6 refuses the second, and gives no address.
+            let _ = self.handle.link().change(silent).execute().await;
+        }
+    }
+
+    async fn bring_up(&self, name: &str, index: u32) -> Result<(), LinkTrouble> {
+        let up = LinkUnspec::new_with_index(index).up().build();
+        self.handle.link().change(up).execute().await.map_err(cannot("bring up", name))
+    }
+
+    /// Says behind which port each MAC is, and behind which host.
+    async fn tell_macs(
+        &self,
+        name: &str,
+        index: u32,
+        bridge: &Bridge,
+        ports: &BTreeMap<&str, (u32, &Port)>,
+        seen: &Seen,
+    ) -> Result<(), LinkTrouble> {
+        let vxlan = ports.values().find_map(|(index, port)| match port {
+            Port::Vxlan { port, .. } => Some((*index, *port)),
+            Port::Machine { .. } | Port::Trunk | Port::Uplink { .. } => None,
+        });
+        let told = seen.fdb.iter().filter(|((on, _), _)| *on == index);
+        for ((_, mac), port) in told.filter(|((_, mac), _)| !bridge.fdb.contains_key(mac)) {
+            self.forget(*port, *mac, NeighbourFlags::Controller).await.map_err(telling(name))?;
+        }
+        let is_afar = |mac: &[u8; 6]| matches!(bridge.fdb.get(mac), Some(Behind::Vxlan(_)));
+        for (on, mac) in seen.afar.keys().filter(|(_, mac)| !is_afar(mac)) {
+            if vxlan.is_some_and(|(vxlan, _)| vxlan == *on) {
+                self.forget(*on, *mac, NeighbourFlags::Own).await.map_err(telling(name))?;
+            }
+        }
+        for (mac, behind) in &bridge.fdb {
+            let port = match behind {
+                Behind::Port(port) => ports.get(port.as_str()).map(|(port, _)| *port),
+                Behind::Vxlan(at) => {
+                    let Some((vxlan, own_port)) = vxlan else { continue };
+                    if !seen.finds(vxlan, *mac, *at, own_port) {
+                        self.tell_host(vxlan, *mac, *at).await.map_err(telling(name))?;
+                    }
+                    Some(vxlan)
+                }
+            };
+            if let Some(port) = port.filter(|port| seen.fdb.get(&(index, *mac)) != Some(port)) {
+                let entry = self.handle.neighbours().add_bridge(port, mac);
+                let entry = entry.state(NeighbourState::Noarp).flags(NeighbourFlags::Controller);
+                entry.replace().execute().await.map_err(telling(name))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// The vxlan sends frames for this MAC there.
+    async fn tell_host(&self, vxlan: u32, mac: [u8; 6], at: SocketAddrV4) -> Result<(), Error> {
+        let entry = self.handle.neighbours().add_bridge(vxlan, &mac);
+        let mut entry = entry.flags(NeighbourFlags::Own).destination(IpAddr::V4(*at.ip()));
+        entry.message_mut().attributes.push(NeighbourAttribute::Port(at.port()));
+        entry.replace().execute().await
+    }
+
+    async fn forget(&self, at: u32, mac: [u8; 6], whose: NeighbourFlags) -> Result<(), Error> {
+        let mut entry = NeighbourMessage::default();
+        entry.header.family = AddressFamily::Bridge;
+        entry.header.ifindex = at;
+        entry.header.flags = whose;
+        entry.attributes.push(NeighbourAttribute::LinkLayerAddress(mac.to_vec()));
+        self.handle.neighbours().del(entry).execute().await.or_else(unless(libc::ENOENT))
+    }
+
+    /// Whose MACs the bridge tells by itself.
+    async fn tell_neighbours(
+        &self,
+        name: &str,
+        index: u32,
+        bridge: &Bridge,
+        seen: &Seen,
+    ) -> Result<(), LinkTrouble> {
+        let known = seen.neighbours.keys().filter(|(on, _)| *on == index);
+        for (_, address) in known.filter(|(_, address)| !bridge.neighbours.contains_key(address)) {
+            let mut entry = NeighbourMessage::default();
+            entry.header.family = AddressFamily::Inet;
+            entry.header.ifindex = index;
+            let address = NeighbourAddress::Inet(*address);
+            entry.attributes.push(NeighbourAttribute::Destination(address));
+            let gone = self.handle.neighbours().del(entry).execute().await;
+            gone.or_else(unless(libc::ENOENT)).map_err(telling(name))?;
+        }
+        for (address, mac) in &bridge.neighbours {
+            if seen.neighbours.get(&(index, *address)) != Some(mac) {
+                let entry = self.handle.neighbours().add(index, IpAddr::V4(*address));
+                let entry = entry.link_layer_address(mac).replace();
+                entry.execute().await.map_err(telling(name))?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn find(&self, name: &str) -> Result<Link, Error> {
+        let mut found = pin!(self.handle.link().get().match_name(name).execute());
+        let message = found.try_next().await?.ok_or(Error::RequestFailed)?;
+        seen::link(message).map(|(_, link)| link).ok_or(Error::RequestFailed)
+    }
+}
+
+/// What makes a port do its part, see [`Port`]. Ports of machines that ask nobody are passed over by
+/// whatever goes to all, and an answer of the bridge spares the trunk the question.
+fn options(port: &Port) -> Vec<InfoBridgePort> {
+    use InfoBridgePort::{
+        BroadcastFlood, Learning, MulticastFlood, ProxyARP, ProxyARPWifi, UnicastFlood,
+    };
+    match port {
+        Port::Machine { asks } => vec![Learning(false), UnicastFlood(false), ProxyARP(!asks)],
+        Port::Trunk => vec![Learning(false), UnicastFlood(true), ProxyARPWifi(true)],
+        Port::Vxlan { .. } => {
+            vec![Learning(false), UnicastFlood(false), BroadcastFlood(false), MulticastFlood(false)]
+        }
+        Port::Uplink { .. } => vec![Learning(true), UnicastFlood(true)],
+    }
+}
+
+/// Whether only [`Links`] makes interfaces of this name: bridges, vxlans and pairs.
+fn is_made(name: &str) -> bool {
+    let mut numbers = ["bn", "bx", "bp"].into_iter().filter_map(|kind| name.strip_prefix(kind));
+    numbers.any(|number| number.parse::<u32>().is_ok())
+}
+
+/// Whether it is a machine's tap.
+fn is_machine(name: &str) -> bool {
+    let digits = name.strip_prefix("b0").filter(|digits| digits.len() == 12);
+    digits.is_some_and(|digits| digits.bytes().all(|digit| digit.is_ascii_hexdigit()))
+}
+
+fn cannot(what: &'static str, interface: &str) -> impl FnOnce(Error) -> LinkTrouble + use<> {
+    let interface = interface.to_owned();
+    move |source| LinkTrouble { what, interface, source: Box::new(source) }
+}
+
+fn telling(bridge: &str) -> impl FnOnce(Error) -> LinkTrouble + use<> {
+    cannot("tell neighbours to", bridge)
+}
+
+/// Takes this error for success.
+fn unless(code: i32) -> impl FnOnce(Error) -> Result<(), Error> {
+    move |error| {
+        let is_it = matches!(&error, Error::NetlinkError(message) if message.raw_code() == -code);
+        if is_it { Ok(()) } else { Err(error) }
+    }
+}
+
+#[cfg(test)]
+mod tests;

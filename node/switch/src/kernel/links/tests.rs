@@ -1,0 +1,176 @@
+//! What the kernel has after a plan was followed.
+
+use super::super::plan::bridge_name;
+use super::super::tests::{address, tap};
+use super::*;
+use berth_model::network::mac_of;
+use berth_node_base::tap::Trunk;
+use berth_node_base::testing::{DEADLINE, is_alone};
+use std::process::Command;
+
+const VXLAN: u16 = 7151;
+
+/// Network 7 is ours, with `a` here and somebody at another host; network 9 is the building's.
+fn plan() -> Plan {
+    let machine = |each, asks| (tap(each), Port::Machine { asks });
+    let mac = |last| mac_of(address(last));
+    let ours = Bridge {
+        number: 7,
+        ports: [
+            machine('a', false),
+            ("bg7".to_owned(), Port::Trunk),
+            ("bx7".to_owned(), Port::Vxlan { id: 7, port: VXLAN, from: None }),
+        ]
+        .into(),
+        fdb: [
+            (mac(2), Behind::Port(tap('a'))),
+            (mac(3), Behind::Port("bg7".to_owned())),
+            (mac(4), Behind::Vxlan(SocketAddrV4::new(Ipv4Addr::new(192, 0, 2, 2), VXLAN))),
+            (mac(5), Behind::Vxlan(SocketAddrV4::new(Ipv4Addr::new(192, 0, 2, 3), 99))),
+        ]
+        .into(),
+        neighbours: [2, 3, 4, 5].map(|last| (address(last), mac(last))).into(),
+        ..Bridge::default()
+    };
+    let outer = Bridge {
+        number: 9,
+        ports: [machine('b', true), ("bp9".to_owned(), Port::Uplink { bridge: "br0".to_owned() })]
+            .into(),
+        fdb: [(mac(20), Behind::Port(tap('b')))].into(),
+        ..Bridge::default()
+    };
+    let bridges = [ours, outer].map(|bridge| (bridge_name(bridge.number), bridge));
+    Plan { bridges: bridges.into(), ..Plan::default() }
+}
+
+/// Everything but counters.
+async fn look(links: &Links) -> String {
+    let Seen { links, fdb, afar, neighbours } = Seen::read(&links.handle).await.unwrap();
+    let links = links.iter().map(|(name, it)| (name, it.index, it.bridge, it.is_up));
+    format!("{:?} {fdb:?} {afar:?} {neighbours:?}", links.collect::<Vec<_>>())
+}
+
+async fn names(links: &Links) -> Vec<String> {
+    let seen = Seen::read(&links.handle).await.unwrap();
+    seen.links.into_keys().collect()
+}
+
+#[actix_rt::test]
+async fn a_plan_is_followed_once_whoever_followed_it_before() {
+    if !is_alone(module_path!(), "a_plan_is_followed_once_whoever_followed_it_before") {
+        return;
+    }
+    let _taps = [tap('a'), tap('b'), "bg7".to_owned()].map(|name| Trunk::open(&name).unwrap());
+    let (links, plan) = (Links::open().unwrap(), plan());
+    links.make_bridge("br0").await.unwrap();
+    links.follow(&plan).await.unwrap();
+    let seen = Seen::read(&links.handle).await.unwrap();
+    for (name, bridge) in &plan.bridges {
+        let index = seen.links[name].index;
+        for (name, port) in &bridge.ports {
+            let link = &seen.links[name];
+            assert!(link.is_up && link.bridge == Some(index), "{name}: {link:?}");
+            let options = options(port);
+            assert!(options.iter().all(|it| link.options.contains(it)), "{name}: {link:?}");
+        }
+        assert!(bridge.fdb.keys().all(|mac| seen.fdb.contains_key(&(index, *mac))), "{seen:?}");
+    }
+    assert_eq!(seen.links["bq9"].bridge, Some(seen.links["br0"].index));
+    assert_eq!((seen.afar.len(), seen.neighbours.len()), (2, 4), "{seen:?}");
+
+    let before = look(&links).await;
+    drop(links);
+    let links = Links::open().unwrap();
+    links.follow(&plan).await.unwrap();
+    assert_eq!(look(&links).await, before);
+}
+
+#[actix_rt::test]
+async fn what_is_no_longer_in_the_plan_goes_and_nothing_else() {
+    if !is_alone(module_path!(), "what_is_no_longer_in_the_plan_goes_and_nothing_else") {
+        return;
+    }
+    let _taps = [tap('a'), tap('b'), "bg7".to_owned()].map(|name| Trunk::open(&name).unwrap());
+    let (links, mut plan) = (Links::open().unwrap(), plan());
+    for other in ["br0", "bnet"] {
+        links.make_bridge(other).await.unwrap();
+    }
+    let before = names(&links).await;
+    links.follow(&plan).await.unwrap();
+    // Somebody left, and somebody else is at another host now.
+    let ours = plan.bridges.get_mut("bn7").unwrap();
+    let there = SocketAddrV4::new(Ipv4Addr::new(192, 0, 2, 9), VXLAN);
+    ours.fdb.remove(&mac_of(address(5)));
+    ours.neighbours.remove(&address(5));
+    ours.fdb.insert(mac_of(address(3)), Behind::Vxlan(there));
+    links.follow(&plan).await.unwrap();
+    let seen = Seen::read(&links.handle).await.unwrap();
+    let [bridge, vxlan] = ["bn7", "bx7"].map(|name| seen.links[name].index);
+    assert!(!seen.fdb.contains_key(&(bridge, mac_of(address(5)))), "{seen:?}");
+    assert!(!seen.neighbours.contains_key(&(bridge, address(5))), "{seen:?}");
+    assert_eq!(seen.fdb[&(bridge, mac_of(address(3)))], vxlan);
+    assert!(seen.finds(vxlan, mac_of(address(3)), there, VXLAN), "{seen:?}");
+
+    // A machine is on both, and a switch that begins leaves them to it.
+    links.sweep().await.unwrap();
+    assert!(names(&links).await.contains(&"bx7".to_owned()));
+    links.follow(&Plan::default()).await.unwrap();
+    assert_eq!(names(&links).await, before);
+    links.make_bridge("bn7").await.unwrap();
+    links.sweep().await.unwrap();
+    assert_eq!(names(&links).await, before);
+}
+
+/// Exchanges two fields that lie side by side, each so long.
+fn exchange(frame: &mut [u8], at: usize, length: usize) {
+    let (first, second) = frame[at..at + 2 * length].split_at_mut(length);
+    first.swap_with_slice(second);
+}
+
+#[actix_rt::test]
+async fn frames_go_to_another_host_and_come_back() {
+    if !is_alone(module_path!(), "frames_go_to_another_host_and_come_back") {
+        return;
+    }
+    let [machine, _trunk, wire] =
+        [tap('a'), "bg7".to_owned(), "wire".to_owned()].map(|name| Trunk::open(&name).unwrap());
+    for words in [
+        "addr add 192.0.2.1/24 dev wire",
+        "link set wire up",
+        "neigh add 192.0.2.2 lladdr 02:00:00:00:00:02 dev wire",
+    ] {
+        assert!(Command::new("ip").args(words.split(' ')).status().unwrap().success());
+    }
+    let (links, mut plan) = (Links::open().unwrap(), plan());
+    plan.bridges.remove("bn9");
+    links.follow(&plan).await.unwrap();
+
+    // Whoever has 10.0.0.4 is there.
+    let [here, there] = [2, 4].map(|last| mac_of(address(last)));
+    let mut said = [&there[..], &here, &[0x88, 0xb5], &[7; 20]].concat();
+    machine.write(&said).unwrap();
+    let mut sent = next(&wire, &said).await;
+    let (port, network) = (&sent[36..38], &sent[46..49]);
+    assert_eq!((port, network), (&VXLAN.to_be_bytes()[..], &[0, 0, 7][..]));
+    // Its host answers in the same words: only ends are exchanged, which no checksum minds.
+    for (at, length) in [(0, 6), (26, 4), (50, 6)] {
+        exchange(&mut sent, at, length);
+    }
+    exchange(&mut said, 0, 6);
+    wire.write(&sent).unwrap();
+    assert_eq!(next(&machine, &said).await, said);
+}
+
+/// The next frame that ends so.
+async fn next(tap: &Trunk, end: &[u8]) -> Vec<u8> {
+    let mut room = vec![0; 4096];
+    let read = async {
+        loop {
+            let length = tap.read(&mut room).await.unwrap();
+            if room[..length].ends_with(end) {
+                return room[..length].to_vec();
+            }
+        }
+    };
+    tokio::time::timeout(DEADLINE, read).await.expect("it does not come")
+}

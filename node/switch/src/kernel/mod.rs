@@ -1,0 +1,351 @@
+//! The driver that lets the kernel carry frames between guests; all else stays the switch's.
+//!
+//! ```text
+//!  machine A ─ tap b0… ┐                      ┌ vxlan bx7 ══ other hosts that have one
+//!  machine B ─ tap b0… ┼─ bridge bn7 (net 7) ─┤
+//!                      └──────────────────────┴ trunk tap bg7 ─► Wires: gateway, names, tunnel
+//! ```
+//! | file | holds |
+//! |---|---|
+//! | `plan` | what the kernel is to have; pure |
+//! | `links`, `seen` | bridges, ports, neighbours; what there is of them |
+//! | `filter` | who may send what to whom |
+//! | `tap`, `packet_socket` | frames out of and into interfaces |
+//! | `limits` | rates, where `filter` does not see frames |
+//!
+//! Promises: frames between machines whose first NICs share a network pass also while no process of
+//! ours runs; a port is guarded before it is one. Does not: know gateways, names or ports.
+
+pub mod filter;
+mod limits;
+pub mod links;
+mod packet_socket;
+pub mod plan;
+mod seen;
+
+use super::UplinkOptions;
+use super::driver::Driver;
+use super::fabric::{self, Fabric, Lost, Way};
+use super::outer::bridge_of;
+use super::wires::{Task, Wires};
+use berth_node_base::causes::with_causes;
+use berth_node_base::nic::tap_name;
+use berth_node_base::tap::Trunk;
+use filter::{Filter, Guards};
+use limits::{Limits, Toward};
+use links::Links;
+use packet_socket::PacketSocket;
+use plan::{First, Plan, Port, trunk_name};
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use tokio::sync::Notify;
+
+/// What is longer is cut, and then dropped, for it is shorter than it says.
+const FRAME_MAX: usize = 4096;
+/// Whether rules for packets also see frames that pass a bridge.
+const BRIDGES_ARE_FILTERED: &str = "/proc/sys/net/bridge/bridge-nf-call-iptables";
+
+pub struct Kernel {
+    /// For the tasks that read trunks.
+    own: Weak<Kernel>,
+    /// They hold the driver, not it them.
+    wires: Weak<Wires>,
+    /// This host's port for it.
+    vxlan: Option<u16>,
+    /// The host's bridges, by names of the building's networks.
+    uplinks: BTreeMap<String, String>,
+    links: Links,
+    packets: PacketSocket,
+    limits: Limits,
+    wanted: Mutex<Wanted>,
+    guarding: Mutex<Guarding>,
+    /// By numbers of their networks.
+    trunks: Mutex<BTreeMap<u32, Line>>,
+    news: Arc<Notify>,
+    /// Ends with the driver.
+    _working: Task,
+}
+
+/// What was told last.
+#[derive(Default)]
+struct Wanted {
+    fabric: Option<Arc<Fabric>>,
+    /// Of machines that are there, and their interfaces.
+    taps: BTreeMap<String, u32>,
+    plan: Arc<Plan>,
+    /// The kernel has it.
+    is_done: bool,
+}
+
+#[derive(Default)]
+struct Guarding {
+    /// `None` as long as there was nobody to guard.
+    filter: Option<Filter>,
+    holds: Guards,
+}
+
+/// A trunk that is read.
+struct Line {
+    trunk: Arc<Trunk>,
+    reading: Task,
+}
+
+impl Kernel {
+    /// An error is that of the first thing that this process may not do. `vxlan` is its port,
+    /// `uplinks` say which bridges of the host lead to networks of the building.
+    pub fn open(
+        wires: &Arc<Wires>,
+        vxlan: Option<u16>,
+        uplinks: &BTreeMap<String, UplinkOptions>,
+    ) -> io::Result<Arc<Kernel>> {
+        let (packets, links) = (PacketSocket::open()?, Links::open()?);
+        let bridges = uplinks.iter().filter_map(|(name, options)| {
+            let bridge = bridge_of(name, options)?;
+            Some((name.clone(), bridge))
+        });
+        let (uplinks, news) = (bridges.collect(), Arc::new(Notify::new()));
+        Ok(Arc::new_cyclic(|own| Kernel {
+            own: Weak::clone(own),
+            wires: Arc::downgrade(wires),
+            vxlan,
+            uplinks,
+            links,
+            packets,
+            limits: Limits::new(),
+            wanted: Mutex::default(),
+            guarding: Mutex::default(),
+            trunks: Mutex::default(),
+            news: Arc::clone(&news),
+            _working: Task::spawn(work(Weak::clone(own), news)),
+        }))
+    }
+
+    /// Makes the kernel what was told last. The error is for people.
+    async fn carry_out(&self) -> Result<(), String> {
+        let plan = Arc::clone(&lock(&self.wanted).plan);
+        let has_begun = lock(&self.guarding).filter.is_some();
+        if has_begun || !plan.bridges.is_empty() {
+            // Who leaves a bridge is guarded until it has, and who comes before it does.
+            self.guard(&plan.guards, true)
+                .map_err(|error| format!("cannot guard taps: {error}"))?;
+            self.open_trunks(&plan).map_err(|error| format!("cannot open a trunk: {error}"))?;
+            self.links.follow(&plan).await.map_err(|error| with_causes(&error))?;
+            self.guard(&plan.guards, false)
+                .map_err(|error| format!("cannot guard taps: {error}"))?;
+        } else {
+            self.links.sweep().await.map_err(|error| with_causes(&error))?;
+        }
+        if let Some(wires) = self.wires.upgrade() {
+            let count = u64::try_from(plan.bridges.len()).unwrap_or(u64::MAX);
+            wires.kernel_networks.store(count, Ordering::Relaxed);
+        }
+        let mut wanted = lock(&self.wanted);
+        wanted.is_done = Arc::ptr_eq(&wanted.plan, &plan);
+        Ok(())
+    }
+
+    fn guard(&self, wanted: &Guards, and_before: bool) -> io::Result<()> {
+        let mut guarding = lock(&self.guarding);
+        let Guarding { filter, holds } = &mut *guarding;
+        let filter = match filter {
+            Some(filter) => filter,
+            None => {
+                tell_of_other_rules();
+                filter.insert(Filter::open()?)
+            }
+        };
+        let mut guards = wanted.clone();
+        if and_before {
+            for (tap, guard) in &holds.machines {
+                guards.machines.entry(tap.clone()).or_insert_with(|| guard.clone());
+            }
+            guards.sealed.extend(holds.sealed.iter().cloned());
+        }
+        if guards != *holds || !filter.is_there() {
+            filter.follow(&guards)?;
+            *holds = guards;
+        }
+        Ok(())
+    }
+
+    fn open_trunks(&self, plan: &Plan) -> io::Result<()> {
+        let has_trunk =
+            |ports: &BTreeMap<String, Port>| ports.values().any(|it| *it == Port::Trunk);
+        let bridges = plan.bridges.values().filter(|bridge| has_trunk(&bridge.ports));
+        let numbers: BTreeSet<u32> = bridges.map(|bridge| bridge.number).collect();
+        let mut trunks = lock(&self.trunks);
+        trunks.retain(|number, line| numbers.contains(number) && !line.reading.is_over());
+        for number in numbers {
+            if let Entry::Vacant(vacant) = trunks.entry(number) {
+                let trunk = Arc::new(Trunk::open(&trunk_name(number))?);
+                let reading = Task::spawn(read(Arc::clone(&trunk), number, Weak::clone(&self.own)));
+                vacant.insert(Line { trunk, reading });
+            }
+        }
+        Ok(())
+    }
+
+    /// A frame that nobody on the bridge of this number took.
+    fn take(&self, number: u32, frame: &[u8]) {
+        let source = frame.get(6..).and_then(|rest| rest.first_chunk::<6>());
+        let (Some(wires), Some(source)) = (self.wires.upgrade(), source) else { return };
+        let plan = Arc::clone(&lock(&self.wanted).plan);
+        let slot = fabric::slot(frame);
+        let fabric = wires.fabric();
+        let sender = fabric.machine(number, slot, *source);
+        if let Some((word, home)) = sender.and_then(|word| Some((word, plan.machines.get(word)?))) {
+            // The kernel knows the limits of the first.
+            let rate = fabric.gate(word, slot).filter(|_| slot != 0);
+            let rate = rate.map_or(0, |gate| gate.rates.out);
+            if slot == 0 && home.first == First::Outer {
+                return; // It is on its way into the building.
+            }
+            if self.limits.passes(word, slot, Toward::Others, rate, frame.len()) {
+                wires.take_from_machine(word, frame.to_vec());
+            } else {
+                wires.lose(Lost::Full);
+            }
+        } else if slot != 0 && fabric.machine(number, 0, *source).is_some() {
+            // The bridge brings it here alone if it is for all: its filter sees no other way of it.
+            wires.lose(Lost::Tag);
+        } else if let Some(bridge) = plan.bridges.get(&plan::bridge_name(number))
+            && let Some((network, host)) = bridge.afar.get(source)
+            && let Some(network) = network.as_bytes().first_chunk()
+        {
+            // By vxlan, to one of ours that has no tap there.
+            wires.take_from_host(*host, *network, frame.to_vec());
+        }
+        // What is left are others of the building, and the host itself.
+    }
+}
+
+impl Driver for Kernel {
+    fn follow(&self, fabric: &Arc<Fabric>) {
+        let names = fabric.state().cables.keys().map(|word| tap_name(word));
+        let names: Vec<String> = names.collect();
+        let names = berth_node_base::tap::existing(names.iter().cloned()).unwrap_or(names);
+        let taps = names.into_iter().filter_map(|tap| {
+            let index = self.packets.index(&tap)?;
+            Some((tap, index))
+        });
+        let taps: BTreeMap<String, u32> = taps.collect();
+        let mut wanted = lock(&self.wanted);
+        let is_known = wanted.fabric.as_ref().is_some_and(|known| Arc::ptr_eq(known, fabric));
+        if !is_known || wanted.taps != taps {
+            let names = taps.keys().cloned().collect();
+            let plan = plan::plan(fabric, &names, self.vxlan, &self.uplinks);
+            self.limits.keep(|word| plan.machines.contains_key(word));
+            // Most of what is new is nothing to the kernel.
+            if wanted.taps != taps || *wanted.plan != plan {
+                (wanted.plan, wanted.is_done) = (Arc::new(plan), false);
+            }
+            (wanted.fabric, wanted.taps) = (Some(Arc::clone(fabric)), taps);
+        }
+        // Services for firewalls remove all that a host has of nftables when they start.
+        let is_gone = |filter: &mut Filter| !filter.is_there();
+        let is_open = lock(&self.guarding).filter.as_mut().is_some_and(is_gone);
+        let is_cut = lock(&self.trunks).values().any(|line| line.reading.is_over());
+        if !wanted.is_done || is_open || is_cut {
+            self.news.notify_one();
+        }
+    }
+
+    fn serves(&self, word: &str) -> bool {
+        lock(&self.wanted).plan.machines.contains_key(word)
+    }
+
+    fn give(&self, word: &str, frame: Vec<u8>) -> Result<(), Lost> {
+        let wanted = lock(&self.wanted);
+        let home = wanted.plan.machines.get(word).ok_or(Lost::Unplugged)?;
+        let tap = *wanted.taps.get(&home.tap).ok_or(Lost::Unplugged)?;
+        let slot = fabric::slot(&frame);
+        let is_for_all = frame.first().is_some_and(|first| first & 1 == 1);
+        // By the bridge where it can, for the kernel's limits hold there. It passes on to machines
+        // neither what has a tag nor what is for all.
+        let by_bridge = slot == 0 && !is_for_all && home.first == First::Ours;
+        let trunks = lock(&self.trunks);
+        let given = if let Some(line) = trunks.get(&home.number).filter(|_| by_bridge) {
+            line.trunk.write(&frame)
+        } else {
+            let gate = wanted.fabric.as_ref().and_then(|fabric| fabric.gate(word, slot));
+            let rate = gate.map_or(0, |gate| gate.rates.into);
+            if !self.limits.passes(word, slot, Toward::Guest, rate, frame.len()) {
+                return Err(Lost::Full);
+            }
+            self.packets.send(tap, &frame)
+        };
+        given.map_err(|error| match error.raw_os_error() {
+            Some(libc::ENOBUFS | libc::EAGAIN) => Lost::Full,
+            Some(_) | None => Lost::Unplugged,
+        })
+    }
+
+    /// Only to networks of the building. What else comes to the trunk went nowhere: bridges pass
+    /// nothing on to machines that these do not know.
+    fn has_carried(&self, from: &str, slot: u8, way: &Way) -> bool {
+        let wanted = lock(&self.wanted);
+        let home = wanted.plan.machines.get(from);
+        let is_there = home.is_some_and(|home| home.first == First::Outer);
+        slot == 0 && is_there && matches!(way, Way::Uplink(_))
+    }
+
+    fn dropped(&self) -> BTreeMap<String, u64> {
+        let guarding = lock(&self.guarding);
+        let counted = guarding.filter.as_ref().and_then(|filter| filter.dropped().ok());
+        counted.unwrap_or_default()
+    }
+}
+
+/// Carries out what was told, one after the other.
+async fn work(kernel: Weak<Kernel>, news: Arc<Notify>) {
+    let mut said = None;
+    loop {
+        news.notified().await;
+        let Some(kernel) = kernel.upgrade() else { return };
+        let trouble = kernel.carry_out().await.err();
+        if let Some(trouble) = &trouble
+            && said.as_ref() != Some(trouble)
+        {
+            tracing::warn!(trouble, "the kernel does not carry all frames yet");
+        }
+        said = trouble;
+    }
+}
+
+/// Takes what comes out of a trunk.
+async fn read(trunk: Arc<Trunk>, number: u32, kernel: Weak<Kernel>) {
+    let mut room = vec![0; FRAME_MAX];
+    loop {
+        let length = match trunk.read(&mut room).await {
+            Ok(length) => length,
+            Err(error) => {
+                tracing::warn!(%error, number, "trunk of a network broke");
+                return;
+            }
+        };
+        let Some(kernel) = kernel.upgrade() else { return };
+        kernel.take(number, &room[..length]);
+    }
+}
+
+/// Docker Engine's, for one: they drop what they do not know.
+fn tell_of_other_rules() {
+    if std::fs::read_to_string(BRIDGES_ARE_FILTERED).is_ok_and(|text| text.trim() == "1") {
+        tracing::info!(
+            "iptables of this host see frames between container VMs; if they refuse them, allow \
+             them with `iptables -I FORWARD -m physdev --physdev-is-bridged -j ACCEPT`"
+        );
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+#[cfg(test)]
+mod tests;
+#[cfg(test)]
+mod two_hosts;

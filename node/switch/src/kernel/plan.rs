@@ -1,0 +1,308 @@
+//! What the kernel is to have of networks, from the switch's state. Pure.
+//!
+//! ```text
+//!  network of ours              network of the building
+//!  b0… ┐     ┌ bx7 vxlan        b0… ┐     ┌ bp9 ═ bq9 ─ the host's bridge
+//!  b0… ┼ bn7 ┤                  b0… ┼ bn9 ┤
+//!      └─────┴ bg7 trunk            └─────┴ bg9 trunk, if one of them has further NICs
+//! ```
+//! A machine's tap is a port of the bridge of its first NIC's network, or of the next one's if it
+//! has left that. Frames of its further NICs have tags, and nobody but the trunk takes them.
+
+use super::filter::{Guard, Guards};
+use crate::fabric::{Fabric, Gate, Way};
+use crate::state::Cable;
+use berth_model::network::{GATEWAY_MAC, Network, Nic, SwitchAddress};
+use berth_model::{NetworkId, Rates, Trust};
+use berth_node_base::nic::tap_name;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Plan {
+    /// By their names.
+    pub bridges: BTreeMap<String, Bridge>,
+    pub guards: Guards,
+    /// Machines with taps, by their words.
+    pub machines: BTreeMap<String, Home>,
+}
+
+/// The one of a network, whose number it has; number 0 is of machines that are on none.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Bridge {
+    pub number: u32,
+    /// By names of interfaces.
+    pub ports: BTreeMap<String, Port>,
+    /// Where each MAC is.
+    pub fdb: BTreeMap<[u8; 6], Behind>,
+    /// Whose MAC the bridge tells by itself.
+    pub neighbours: BTreeMap<Ipv4Addr, [u8; 6]>,
+    /// Whose frames may come by vxlan, and from which hosts.
+    pub afar: BTreeMap<[u8; 6], (NetworkId, SwitchAddress)>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Port {
+    Machine {
+        /// What it sends to all goes to all ports; else to the trunk alone, and the bridge answers
+        /// its ARP.
+        asks: bool,
+    },
+    Trunk,
+    Vxlan {
+        id: u32,
+        port: u16,
+        /// What it sends with: other hosts hear no other address of this one.
+        from: Option<Ipv4Addr>,
+    },
+    /// One end of a pair, whose other end is a port of this bridge of the host.
+    Uplink {
+        bridge: String,
+    },
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Behind {
+    /// Of this name.
+    Port(String),
+    /// The bridge's vxlan, at this host.
+    Vxlan(SocketAddrV4),
+}
+
+/// Where a machine's tap is.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Home {
+    pub tap: String,
+    /// Of its bridge.
+    pub number: u32,
+    pub first: First,
+}
+
+/// The network of a machine's first NIC.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum First {
+    Ours,
+    /// One of the building, which the bridge leads to without the switch.
+    Outer,
+    /// It has left it, or it is one of the building that only the switch reaches.
+    Elsewhere,
+}
+
+/// `taps` are those of machines that are there, `vxlan` is this host's port for it, and `uplinks` are
+/// the host's bridges by names of the building's networks.
+pub fn plan(
+    fabric: &Fabric,
+    taps: &BTreeSet<String>,
+    vxlan: Option<u16>,
+    uplinks: &BTreeMap<String, String>,
+) -> Plan {
+    let mut plan = Plan::default();
+    for (word, cable) in &fabric.state().cables {
+        let tap = tap_name(word);
+        if taps.contains(&tap) {
+            plan.connect(fabric, word, tap, cable, uplinks);
+        }
+    }
+    let afar = vxlan.map(|_| afar(fabric)).unwrap_or_default();
+    if let Some(port) = vxlan {
+        let from = fabric.own().and_then(|own| match own.address.ip() {
+            IpAddr::V4(address) => Some(address),
+            IpAddr::V6(_) => None,
+        });
+        // Other hosts do not know which of our machines have taps, and send to all of them.
+        let nics = fabric.state().cables.values().flat_map(|cable| &cable.nics);
+        for network in nics.filter_map(|nic| fabric.network_of(nic)).filter(|it| is_ours(it)) {
+            let bridge = plan.bridge(network.number);
+            bridge.ports.insert(trunk_name(network.number), Port::Trunk);
+            let vxlan = Port::Vxlan { id: network.number, port, from };
+            bridge.ports.insert(vxlan_name(network.number), vxlan);
+        }
+        let hosts = afar.values().map(|at| IpAddr::V4(*at.ip())).collect();
+        plan.guards.vxlan = Some((port, hosts));
+    }
+    plan.know_who_is_here(fabric);
+    plan.know_who_is_elsewhere(fabric, &afar);
+    for bridge in plan.bridges.values() {
+        let trunk = trunk_name(bridge.number);
+        if bridge.ports.contains_key(&trunk) {
+            plan.guards.trunks.insert(trunk);
+        }
+        // A host answers ARP on all its interfaces, and no guest is to reach it by that.
+        let ports = bridge.ports.keys().cloned();
+        plan.guards.sealed.extend(ports.chain([far_name(bridge.number)]));
+    }
+    plan
+}
+
+impl Plan {
+    fn bridge(&mut self, number: u32) -> &mut Bridge {
+        let new = || Bridge { number, ..Bridge::default() };
+        self.bridges.entry(bridge_name(number)).or_insert_with(new)
+    }
+
+    /// Makes a machine's tap a port.
+    fn connect(
+        &mut self,
+        fabric: &Fabric,
+        word: &str,
+        tap: String,
+        cable: &Cable,
+        uplinks: &BTreeMap<String, String>,
+    ) {
+        let first = cable.nics.iter().find(|nic| nic.slot == 0);
+        let first = first.and_then(|nic| Some((nic, fabric.network_of(nic)?)));
+        let network = first.map(|(_, network)| network);
+        let number = fabric.home(cable).map_or(0, |network| network.number);
+        let outer = network.and_then(|network| network.outer.as_ref());
+        let uplink = outer.and_then(|outer| uplinks.get(&outer.uplink));
+        let first_is = match (network, uplink) {
+            (_, Some(_)) => First::Outer,
+            (Some(network), None) if is_ours(network) => First::Ours,
+            (Some(_) | None, None) => First::Elsewhere,
+        };
+        let bridge = self.bridge(number);
+        let asks = uplink.is_some();
+        bridge.ports.insert(tap.clone(), Port::Machine { asks });
+        if let Some(uplink) = uplink {
+            let port = Port::Uplink { bridge: uplink.clone() };
+            bridge.ports.insert(near_name(number), port);
+        }
+        // Else it would hear what the building sends to all.
+        if uplink.is_none() || cable.nics.len() > 1 {
+            bridge.ports.insert(trunk_name(number), Port::Trunk);
+        }
+        let guard = Guard { asks, ..guard(cable, first, fabric.gate(word, 0)) };
+        self.guards.machines.insert(tap.clone(), guard);
+        self.machines.insert(word.to_owned(), Home { tap, number, first: first_is });
+    }
+
+    /// NICs of this host, with taps or without, on bridges that are there.
+    fn know_who_is_here(&mut self, fabric: &Fabric) {
+        for (word, cable) in &fabric.state().cables {
+            for nic in &cable.nics {
+                let Some(network) = fabric.network_of(nic) else { continue };
+                let home = self.machines.get(word).filter(|_| nic.slot == 0);
+                let Some(bridge) = self.bridges.get_mut(&bridge_name(network.number)) else {
+                    continue;
+                };
+                // On a network of the building all others are found by asking.
+                if home.is_none() && !is_ours(network) {
+                    continue;
+                }
+                let port = home.map_or_else(|| trunk_name(network.number), |it| it.tap.clone());
+                bridge.fdb.insert(nic.mac, Behind::Port(port));
+                if is_ours(network) {
+                    bridge.neighbours.insert(nic.address, nic.mac);
+                    bridge.know_gateway(network);
+                }
+            }
+        }
+    }
+
+    /// Those on other hosts: `afar` says which of them the kernel reaches.
+    fn know_who_is_elsewhere(
+        &mut self,
+        fabric: &Fabric,
+        afar: &BTreeMap<SwitchAddress, SocketAddrV4>,
+    ) {
+        let directory = &fabric.state().directory;
+        for &(id, address) in directory.neighbours.keys() {
+            let network = directory.networks.get(&id).filter(|network| is_ours(network));
+            let bridge =
+                network.and_then(|network| self.bridges.get_mut(&bridge_name(network.number)));
+            let Some(bridge) = bridge else { continue };
+            // Those that are here have cables.
+            let Some((Way::Host(at), mac)) = fabric.way_to(id, address) else { continue };
+            let behind = match afar.get(&at) {
+                Some(host) => {
+                    bridge.afar.insert(mac, (id, at));
+                    Behind::Vxlan(*host)
+                }
+                None => Behind::Port(trunk_name(bridge.number)),
+            };
+            bridge.fdb.insert(mac, behind);
+            bridge.neighbours.insert(address, mac);
+        }
+    }
+}
+
+impl Bridge {
+    fn know_gateway(&mut self, network: &Network) {
+        self.fdb.insert(GATEWAY_MAC, Behind::Port(trunk_name(self.number)));
+        self.neighbours.insert(network.gateway, GATEWAY_MAC);
+    }
+}
+
+/// What a machine may do, by what is enforced at its first NIC. Where its bridge leads is not said.
+fn guard(cable: &Cable, first: Option<(&Nic, &Network)>, gate: Option<&Gate>) -> Guard {
+    let macs = cable.nics.iter().map(|nic| nic.mac).collect();
+    let (Some((nic, network)), Some(gate)) = (first, gate) else {
+        return Guard {
+            macs,
+            sender: None,
+            trust: Trust::Closed,
+            ports: BTreeMap::new(),
+            fellows: None,
+            lent: false,
+            asks: false,
+            rates: Rates::default(),
+        };
+    };
+    let address6 = network.subnet6.map(|subnet| subnet.of(nic.address));
+    Guard {
+        macs,
+        sender: Some((nic.mac, nic.address, address6)),
+        trust: gate.trust,
+        ports: gate.doors.clone(),
+        fellows: match gate.trust {
+            Trust::Peers => Some(network.subnet),
+            Trust::Outbound => is_ours(network).then_some(network.subnet),
+            Trust::Closed | Trust::Published | Trust::Open => None,
+        },
+        lent: gate.lent,
+        asks: false,
+        rates: gate.rates,
+    }
+}
+
+/// Where kernels of other hosts take frames. A vxlan speaks by IPv4 or IPv6, and ours by IPv4: other
+/// hosts are reached by the tunnel.
+fn afar(fabric: &Fabric) -> BTreeMap<SwitchAddress, SocketAddrV4> {
+    let directory = &fabric.state().directory;
+    let hosts = directory.hosts.iter().filter_map(|(id, at)| {
+        let SocketAddr::V4(vxlan) = directory.addresses.get(id)?.vxlan? else { return None };
+        Some((*at, vxlan))
+    });
+    let others = fabric.hosts();
+    hosts.filter(|(at, _)| others.contains(at)).collect()
+}
+
+/// Not the building's.
+fn is_ours(network: &Network) -> bool {
+    network.outer.is_none()
+}
+
+pub fn bridge_name(number: u32) -> String {
+    format!("bn{number}")
+}
+
+pub fn trunk_name(number: u32) -> String {
+    format!("bg{number}")
+}
+
+pub fn vxlan_name(number: u32) -> String {
+    format!("bx{number}")
+}
+
+/// The end of a pair that is a port of the network's own bridge.
+pub fn near_name(number: u32) -> String {
+    format!("bp{number}")
+}
+
+/// The other end, at the host's bridge.
+pub fn far_name(number: u32) -> String {
+    format!("bq{number}")
+}
+
+#[cfg(test)]
+mod tests;

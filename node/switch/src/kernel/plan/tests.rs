@@ -1,0 +1,150 @@
+//! Which bridges there are, who is behind which port, and who may do what.
+
+use super::super::tests::{address, cable, network, nic, tap, word};
+use super::*;
+use crate::state::NetworkState;
+use berth_model::network::{HostAddresses, Neighbour, PublishedPort, mac_of};
+use berth_model::{ContainerId, HostId, Protocol};
+use std::sync::Arc;
+
+const PORT: u16 = 7151;
+
+fn host(number: u8) -> SwitchAddress {
+    SwitchAddress { address: ([192, 0, 2, number], 7950).into(), key: [number; 32] }
+}
+
+fn vxlan(number: u8) -> SocketAddrV4 {
+    SocketAddrV4::new([192, 0, 2, number].into(), PORT)
+}
+
+/// `a` is on networks 7 and 8, `b` on 7 without a tap, `c` on the building's `lan` alone, whose number
+/// is 9, and `d` there and on 8. On network 7 host 2 has 10.0.0.6, and host 3 10.0.0.7; host 2 has a
+/// vxlan.
+fn fabric() -> Fabric {
+    let mut state = NetworkState::default();
+    for network in [network(7, None), network(8, None), network(9, Some("lan"))] {
+        state.directory.networks.insert(network.id, network);
+    }
+    let mut published = cable(vec![nic(9, 20, 0)]);
+    published.ports.push(PublishedPort {
+        protocol: Protocol::Tcp,
+        port: 80,
+        address: Ipv4Addr::UNSPECIFIED,
+        among: (8080, 8080),
+        taken: 8080,
+    });
+    let cables = [
+        ('a', cable(vec![nic(7, 2, 0), nic(8, 3, 1)])),
+        ('b', cable(vec![nic(7, 4, 0)])),
+        ('c', published),
+        ('d', cable(vec![nic(9, 21, 0), nic(8, 5, 1)])),
+    ];
+    state.cables = cables.into_iter().map(|(each, cable)| (word(each), cable)).collect();
+    for (last, at) in [(2, 1), (6, 2), (7, 3)] {
+        let container = ContainerId::from_bytes([last; 32]);
+        let mac = mac_of(address(last));
+        let neighbour = Neighbour { container, mac, names: vec![], at: host(at) };
+        let network = NetworkId::from_bytes([7; 32]);
+        state.directory.neighbours.insert((network, address(last)), neighbour);
+    }
+    for number in 1..=3 {
+        let id = HostId::from_bytes([number; 16]);
+        state.directory.hosts.insert(id, host(number));
+        let vxlan = (number < 3).then(|| vxlan(number).into());
+        let addresses = HostAddresses { all: BTreeSet::new(), vxlan };
+        state.directory.addresses.insert(id, addresses);
+    }
+    Fabric::new(Arc::new(state), Some(host(1)))
+}
+
+fn planned(vxlan: Option<u16>, uplinks: &[(&str, &str)]) -> Plan {
+    let taps = ['a', 'c', 'd'].map(tap).into();
+    let uplinks = uplinks.iter().map(|(name, bridge)| (name.to_string(), bridge.to_string()));
+    plan(&fabric(), &taps, vxlan, &uplinks.collect())
+}
+
+fn behind(plan: &Plan, bridge: &str) -> Vec<(u8, String)> {
+    let entries = plan.bridges[bridge].fdb.iter().map(|(mac, behind)| {
+        let place = match behind {
+            Behind::Port(port) => port.clone(),
+            Behind::Vxlan(at) => at.to_string(),
+        };
+        (mac[5], place)
+    });
+    entries.collect()
+}
+
+fn at(last: u8, place: &str) -> (u8, String) {
+    (last, place.to_owned())
+}
+
+#[test]
+fn a_bridge_knows_all_who_are_on_its_network() {
+    let plan = planned(None, &[]);
+    let bridge = &plan.bridges["bn7"];
+    let ports = [("bg7".to_owned(), Port::Trunk), (tap('a'), Port::Machine { asks: false })];
+    assert_eq!(bridge.ports, ports.into());
+    let (a, trunk) = (tap('a'), "bg7");
+    let expected = [at(2, &a), at(4, trunk), at(6, trunk), at(7, trunk), at(0xff, trunk)];
+    assert_eq!(behind(&plan, "bn7"), expected);
+    let known = bridge.neighbours.keys().map(|address| address.octets()[3]);
+    assert_eq!(known.collect::<Vec<_>>(), [1, 2, 4, 6, 7]);
+    // On network 8 nobody has a first NIC.
+    assert!(!plan.bridges.contains_key("bn8"));
+}
+
+#[test]
+fn kernels_of_hosts_with_a_vxlan_speak_with_each_other() {
+    let plan = planned(Some(PORT), &[]);
+    let far = vxlan(2).to_string();
+    let (a, trunk) = (tap('a'), "bg7");
+    let expected = [at(2, &a), at(4, trunk), at(6, &far), at(7, trunk), at(0xff, trunk)];
+    assert_eq!(behind(&plan, "bn7"), expected);
+    let network = NetworkId::from_bytes([7; 32]);
+    assert_eq!(plan.bridges["bn7"].afar, [(mac_of(address(6)), (network, host(2)))].into());
+    assert_eq!(plan.guards.vxlan, Some((PORT, [IpAddr::V4(*vxlan(2).ip())].into())));
+    // Others may send to whoever is on it.
+    let from = Some(*vxlan(1).ip());
+    let ports = [("bg8", Port::Trunk), ("bx8", Port::Vxlan { id: 8, port: PORT, from })];
+    assert_eq!(plan.bridges["bn8"].ports, ports.map(|(name, it)| (name.to_owned(), it)).into());
+    // The building's networks are none of ours to carry.
+    assert!(!plan.bridges["bn9"].ports.contains_key("bx9"));
+}
+
+#[test]
+fn a_network_of_the_building_is_reached_without_the_switch() {
+    let plan = planned(None, &[("lan", "br0")]);
+    let uplink = Port::Uplink { bridge: "br0".to_owned() };
+    let machine = Port::Machine { asks: true };
+    // The trunk is there for the other network of `d`.
+    let ports = [
+        ("bg9".to_owned(), Port::Trunk),
+        ("bp9".to_owned(), uplink),
+        (tap('c'), machine.clone()),
+        (tap('d'), machine),
+    ];
+    assert_eq!(plan.bridges["bn9"].ports, ports.into());
+    assert_eq!(behind(&plan, "bn9"), [at(20, &tap('c')), at(21, &tap('d'))]);
+    assert!(plan.bridges["bn9"].neighbours.is_empty());
+    assert_eq!(plan.machines[&word('c')].first, First::Outer);
+
+    let without = planned(None, &[]);
+    let ports: Vec<String> = without.bridges["bn9"].ports.keys().cloned().collect();
+    assert_eq!(ports, [tap('c'), tap('d'), "bg9".to_owned()]);
+    assert_eq!(without.machines[&word('c')].first, First::Elsewhere);
+}
+
+#[test]
+fn each_tap_has_its_guard() {
+    let plan = planned(None, &[("lan", "br0")]);
+    let guards = &plan.guards;
+    assert_eq!(guards.machines.keys().collect::<Vec<_>>(), [&tap('a'), &tap('c'), &tap('d')]);
+    assert_eq!(guards.trunks, ["bg7", "bg9"].map(str::to_owned).into());
+    let a = &guards.machines[&tap('a')];
+    assert_eq!(a.macs, [2, 3].map(|last| mac_of(address(last))).into());
+    assert_eq!(a.sender, Some((mac_of(address(2)), address(2), None)));
+    // There the port is one of the container's own address.
+    let c = &guards.machines[&tap('c')];
+    assert_eq!(c.ports, [((Protocol::Tcp, 8080), 80)].into());
+    assert_eq!([a.asks, c.asks], [false, true]);
+}

@@ -1,0 +1,211 @@
+//! Machines whose frames the kernel carries, with this driver and without it. Here they are taps that
+//! the tests read themselves.
+
+use super::*;
+use crate::state::{Cable, NetworkState};
+use berth_model::network::{MTU, Network, Nic, Outer, Rates, Subnet, Trust, mac_of};
+use berth_model::{ContainerId, EndpointId, Meta, NetworkId, Timestamp};
+use berth_node_base::testing::{DEADLINE, is_alone};
+use smoltcp::wire::{ArpOperation, ArpPacket, ArpRepr, EthernetAddress, Ipv4Packet};
+use std::net::Ipv4Addr;
+
+const SUBNET: Subnet = Subnet { address: Ipv4Addr::new(10, 0, 0, 0), prefix: 24 };
+/// Where the packets below have their mark.
+const MARK: usize = 14 + 20;
+
+/// The same addresses are on every network.
+pub fn address(last: u8) -> Ipv4Addr {
+    Ipv4Addr::new(10, 0, 0, last)
+}
+
+/// Its number is also its id.
+pub fn network(number: u8, uplink: Option<&str>) -> Network {
+    Network {
+        id: NetworkId::from_bytes([number; 32]),
+        name: number.to_string(),
+        subnet: SUBNET,
+        gateway: address(1),
+        range: SUBNET,
+        reserved: BTreeMap::new(),
+        internal: false,
+        mtu: MTU,
+        planned: false,
+        options: BTreeMap::new(),
+        meta: Meta {
+            endpoint: EndpointId::SYSTEM,
+            created: 1,
+            modified: 1,
+            created_at: Timestamp(1),
+            labels: BTreeMap::new(),
+        },
+        number: number.into(),
+        trust: Trust::Open,
+        subnet6: None,
+        outer: uplink.map(|uplink| Outer { uplink: uplink.into(), dhcp: false, dns: vec![] }),
+    }
+}
+
+pub fn nic(on: u8, last: u8, slot: u8) -> Nic {
+    Nic {
+        network: NetworkId::from_bytes([on; 32]),
+        address: address(last),
+        fixed: false,
+        mac: mac_of(address(last)),
+        slot,
+        aliases: vec![],
+        links: vec![],
+        priority: 0,
+        found: None,
+        rates: Rates::default(),
+        trust: None,
+    }
+}
+
+pub fn cable(nics: Vec<Nic>) -> Cable {
+    Cable { container: ContainerId::from_bytes([0; 32]), nics, dns: vec![], ports: vec![] }
+}
+
+/// Of the machine that these tests call so.
+pub fn word(machine: char) -> String {
+    format!("{machine}000000000000000")
+}
+
+pub fn tap(machine: char) -> String {
+    tap_name(&word(machine))
+}
+
+/// A packet of 10.0.0.`from`, which is known by its mark.
+pub fn frame(from: u8, to: [u8; 6], mark: u8) -> Vec<u8> {
+    let mut bytes = vec![mark; 24];
+    let mut packet = Ipv4Packet::new_unchecked(bytes.as_mut_slice());
+    packet.set_version(4);
+    packet.set_header_len(20);
+    packet.set_total_len(24);
+    packet.set_hop_limit(64);
+    packet.set_src_addr(address(from));
+    packet.set_dst_addr(address(99));
+    packet.fill_checksum();
+    fabric::framed(&bytes, mac_of(address(from)), to)
+}
+
+/// 10.0.0.`from` asks who has 10.0.0.`wanted`.
+fn ask(from: u8, wanted: u8) -> Vec<u8> {
+    let question = ArpRepr::EthernetIpv4 {
+        operation: ArpOperation::Request,
+        source_hardware_addr: EthernetAddress(mac_of(address(from))),
+        source_protocol_addr: address(from),
+        target_hardware_addr: EthernetAddress([0; 6]),
+        target_protocol_addr: address(wanted),
+    };
+    let mut packet = vec![0; question.buffer_len()];
+    question.emit(&mut ArpPacket::new_unchecked(packet.as_mut_slice()));
+    let mut frame = fabric::framed(&packet, mac_of(address(from)), [0xff; 6]);
+    frame[12..14].copy_from_slice(&[0x08, 0x06]);
+    frame
+}
+
+/// What comes to a machine next, but for what the host says of itself.
+pub async fn next(machine: &Trunk) -> Vec<u8> {
+    let mut room = vec![0; FRAME_MAX];
+    let next = async {
+        loop {
+            let length = machine.read(&mut room).await.unwrap();
+            if room[12..14] != [0x86, 0xdd] {
+                return room[..length].to_vec();
+            }
+        }
+    };
+    tokio::time::timeout(DEADLINE, next).await.expect("nothing comes")
+}
+
+async fn mark(machine: &Trunk) -> u8 {
+    next(machine).await[MARK]
+}
+
+pub async fn until(what: &str, is_so: impl Fn() -> bool) {
+    let wait = async {
+        while !is_so() {
+            tokio::task::yield_now().await;
+        }
+    };
+    assert!(tokio::time::timeout(DEADLINE, wait).await.is_ok(), "{what}");
+}
+
+/// `a` and `b` are on network 7, `c` and `d` on network 8, and `a` is there, too, with a second NIC.
+fn state() -> NetworkState {
+    let mut state = NetworkState::default();
+    for number in [7, 8] {
+        let network = network(number, None);
+        state.directory.networks.insert(network.id, network);
+    }
+    let (a, b) = (vec![nic(7, 2, 0), nic(8, 3, 1)], vec![nic(7, 4, 0)]);
+    let nics = [a, b, vec![nic(8, 5, 0)], vec![nic(8, 6, 0)]];
+    state.cables = "abcd".chars().map(word).zip(nics.map(cable)).collect();
+    state
+}
+
+async fn started() -> (Arc<Wires>, Arc<Kernel>) {
+    let wires = Arc::new(Wires::new(Fabric::new(Arc::new(state()), None), None));
+    let kernel = Kernel::open(&wires, None, &BTreeMap::new()).unwrap();
+    wires.drive(vec![Arc::clone(&kernel) as Arc<dyn Driver>]);
+    let is_done = || {
+        wires.plug_in();
+        lock(&kernel.wanted).is_done
+    };
+    until("the kernel refuses", is_done).await;
+    (wires, kernel)
+}
+
+#[actix_rt::test]
+async fn frames_come_out_on_their_network_alone() {
+    if !is_alone(module_path!(), "frames_come_out_on_their_network_alone") {
+        return;
+    }
+    let [a, b, c, d] = ['a', 'b', 'c', 'd'].map(|each| Trunk::open(&tap(each)).unwrap());
+    let (wires, _kernel) = started().await;
+    assert_eq!(wires.counts().kernel_networks, 2);
+    let to = |last| mac_of(address(last));
+    a.write(&frame(2, to(4), 1)).unwrap();
+    assert_eq!(mark(&b).await, 1);
+
+    // To another network, with a tag that it has no NIC for, and in the name of another.
+    a.write(&frame(2, to(5), 2)).unwrap();
+    a.write(&fabric::tagged(&frame(2, to(4), 3), 5)).unwrap();
+    a.write(&frame(4, to(4), 4)).unwrap();
+    let is_lost = |reason: &str| wires.counts().dropped.get(reason).is_some_and(|count| *count > 0);
+    until("not all are dropped", || ["receiver", "tag", "mac"].into_iter().all(is_lost)).await;
+    let tags = || wires.counts().dropped.get("tag").copied().unwrap_or_default();
+    let before = tags();
+    a.write(&fabric::tagged(&frame(2, [0xff; 6], 3), 5)).unwrap();
+    until("one for all is not dropped", || tags() > before).await;
+
+    // To all: by the switch, and not back.
+    a.write(&frame(2, [0xff; 6], 5)).unwrap();
+    assert_eq!(mark(&b).await, 5);
+    b.write(&frame(4, to(2), 6)).unwrap();
+    assert_eq!(mark(&a).await, 6);
+
+    // Its second NIC is on the network of the others, and has a tag.
+    a.write(&fabric::tagged(&frame(3, to(5), 7), 1)).unwrap();
+    assert_eq!(mark(&c).await, 7);
+    d.write(&frame(6, to(3), 8)).unwrap();
+    assert_eq!(next(&a).await, fabric::tagged(&frame(6, to(3), 8), 1));
+}
+
+#[actix_rt::test]
+async fn without_the_switch_machines_find_and_reach_each_other() {
+    if !is_alone(module_path!(), "without_the_switch_machines_find_and_reach_each_other") {
+        return;
+    }
+    let [a, b] = ['a', 'b'].map(|each| Trunk::open(&tap(each)).unwrap());
+    drop(started().await);
+    a.write(&ask(2, 4)).unwrap();
+    assert_eq!(next(&a).await[6..12], mac_of(address(4)));
+    a.write(&frame(2, mac_of(address(4)), 1)).unwrap();
+    assert_eq!(mark(&b).await, 1);
+
+    // The next one finds all in its place.
+    let (_wires, _kernel) = started().await;
+    b.write(&frame(4, mac_of(address(2)), 2)).unwrap();
+    assert_eq!(mark(&a).await, 2);
+}

@@ -1,0 +1,196 @@
+//! Tests of two hosts, each a network namespace, whose kernels send each other frames by vxlan.
+//!
+//! The link between them is a tap in each, and the test carries every datagram over by hand: so it
+//! sees all that passes. Their switches have no tunnel, so there is no other way.
+
+use super::tests::{address, cable, frame, network, next, nic, tap, until, word};
+use super::*;
+use crate::state::NetworkState;
+use berth_model::network::{HostAddresses, MTU, Neighbour, Nic, SwitchAddress, mac_of};
+use berth_model::{ContainerId, HostId};
+use berth_node_base::testing::is_alone;
+use rustix::thread::{UnshareFlags, move_into_link_name_space, unshare_unsafe};
+use smoltcp::wire::{IpProtocol, Ipv4Packet, UdpPacket};
+use std::fs::File;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::os::fd::AsFd as _;
+use std::process::Command;
+
+/// Where the parts of a datagram begin on the link.
+const IP: usize = 14;
+const UDP: usize = IP + 20;
+const VXLAN: usize = UDP + 8;
+const INNER: usize = VXLAN + 8;
+
+struct Host {
+    number: u8,
+    namespace: File,
+    link: Trunk,
+    machines: BTreeMap<char, Trunk>,
+    /// Until it is stopped.
+    switch: Option<(Arc<Wires>, Arc<Kernel>)>,
+}
+
+impl Host {
+    /// In a new namespace, which this thread stays in.
+    async fn start(number: u8) -> Host {
+        // SAFETY: it is unsafe with the table of files alone, which stays shared.
+        #[expect(unsafe_code, reason = "there is no safe call that makes a namespace")]
+        unsafe { unshare_unsafe(UnshareFlags::NEWNET) }.unwrap();
+        let namespace = File::open("/proc/thread-self/ns/net").unwrap();
+        let (link, other) = (Trunk::open("wire").unwrap(), 3 - number);
+        for words in [
+            // Left to itself, a kernel sends with its first address, which no other host knows.
+            format!("addr add 192.0.2.10{number}/24 dev wire"),
+            format!("addr add 192.0.2.{number}/24 dev wire"),
+            format!("link set wire address 02:00:00:00:00:0{number} up"),
+            format!("neigh add 192.0.2.{other} lladdr 02:00:00:00:00:0{other} dev wire"),
+        ] {
+            assert!(Command::new("ip").args(words.split(' ')).status().unwrap().success());
+        }
+        let own = machines().into_iter().filter(|(_, host, _)| *host == number);
+        let machines = own.map(|(each, ..)| (each, Trunk::open(&tap(each)).unwrap())).collect();
+        let fabric = Fabric::new(Arc::new(state(number)), Some(switch(number)));
+        let wires = Arc::new(Wires::new(fabric, None));
+        let kernel = Kernel::open(&wires, Some(vxlan(number).port()), &BTreeMap::new()).unwrap();
+        wires.drive(vec![Arc::clone(&kernel) as Arc<dyn Driver>]);
+        let is_done = || {
+            wires.plug_in();
+            lock(&kernel.wanted).is_done
+        };
+        until("the kernel refuses; does it have vxlan?", is_done).await;
+        Host { number, namespace, link, machines, switch: Some((wires, kernel)) }
+    }
+
+    fn send(&self, machine: char, frame: &[u8]) {
+        self.machines[&machine].write(frame).unwrap();
+    }
+
+    async fn heard(&self, machine: char) -> Vec<u8> {
+        next(&self.machines[&machine]).await
+    }
+
+    /// What it sends next on the link, which has to be this frame in the vxlan of this network.
+    async fn wrapped(&self, network: u8, frame: &[u8]) -> Vec<u8> {
+        let sent = next(&self.link).await;
+        let (packet, to) = (Ipv4Packet::new_checked(&sent[IP..]).unwrap(), vxlan(3 - self.number));
+        assert_eq!(packet.next_header(), IpProtocol::Udp, "{sent:?}");
+        assert_eq!(packet.src_addr(), vxlan(self.number).ip());
+        let port = UdpPacket::new_checked(&sent[UDP..]).unwrap().dst_port();
+        assert_eq!(SocketAddr::from((packet.dst_addr(), port)), to);
+        assert_eq!(sent[VXLAN..INNER], [0x08, 0, 0, 0, 0, 0, network, 0]);
+        assert_eq!(&sent[INNER..], frame);
+        sent
+    }
+
+    /// A machine here says something on a network, and the link takes it to the other host.
+    async fn say(&self, machine: char, network: u8, frame: &[u8], other: &Host) {
+        self.send(machine, frame);
+        other.link.write(&self.wrapped(network, frame).await).unwrap();
+    }
+
+    async fn until_dropped(&self, reason: &str) {
+        // The kernel tells its counters to those in the namespace.
+        move_into_link_name_space(self.namespace.as_fd(), None).unwrap();
+        let (wires, _) = self.switch.as_ref().unwrap();
+        let is_dropped = || wires.counts().dropped.get(reason).is_some_and(|count| *count > 0);
+        until(&format!("host {} drops nothing for {reason}", self.number), is_dropped).await;
+    }
+}
+
+/// With their hosts. Networks 7 and 8 have the same addresses, and so the same MACs.
+fn machines() -> [(char, u8, Vec<Nic>); 5] {
+    [
+        ('a', 1, vec![nic(7, 2, 0)]),
+        ('b', 2, vec![nic(7, 4, 0)]),
+        ('c', 1, vec![nic(8, 2, 0)]),
+        ('d', 2, vec![nic(8, 4, 0)]),
+        ('e', 2, vec![nic(8, 6, 0), nic(7, 5, 1)]),
+    ]
+}
+
+fn switch(host: u8) -> SwitchAddress {
+    SwitchAddress { address: ([192, 0, 2, host], 7950).into(), key: [host; 32] }
+}
+
+/// Each has a port of its own.
+fn vxlan(host: u8) -> SocketAddr {
+    SocketAddr::new(switch(host).address.ip(), 7150 + u16::from(host))
+}
+
+fn state(own: u8) -> NetworkState {
+    let mut state = NetworkState::default();
+    let directory = &mut state.directory;
+    directory.networks = [7, 8].map(|number| network(number, None)).map(|it| (it.id, it)).into();
+    for host in [1, 2] {
+        let id = HostId::from_bytes([host; 16]);
+        directory.hosts.insert(id, switch(host));
+        let addresses = HostAddresses { all: BTreeSet::new(), vxlan: Some(vxlan(host)) };
+        directory.addresses.insert(id, addresses);
+    }
+    for (machine, host, nics) in machines() {
+        for nic in &nics {
+            let container = ContainerId::from_bytes([0; 32]);
+            let neighbour = Neighbour { container, mac: nic.mac, names: vec![], at: switch(host) };
+            directory.neighbours.insert((nic.network, nic.address), neighbour);
+        }
+        if host == own {
+            state.cables.insert(word(machine), cable(nics));
+        }
+    }
+    state
+}
+
+/// From 10.0.0.`from` to 10.0.0.`to`, as large as a network allows.
+fn full(from: u8, to: u8, mark: u8) -> Vec<u8> {
+    let mut frame = frame(from, mac_of(address(to)), mark);
+    frame.resize(IP + usize::from(MTU), mark);
+    let mut packet = Ipv4Packet::new_unchecked(&mut frame[IP..]);
+    packet.set_total_len(MTU);
+    packet.fill_checksum();
+    frame
+}
+
+/// Who gets what is not for it fails at the next frame that is: each has a mark of its own.
+#[actix_rt::test]
+async fn frames_go_by_vxlan_and_come_out_on_their_network_alone() {
+    if !is_alone(module_path!(), "frames_go_by_vxlan_and_come_out_on_their_network_alone") {
+        return;
+    }
+    let (mut one, mut two) = (Host::start(1).await, Host::start(2).await);
+    for (near, far, network, mark) in [('a', 'b', 7, 1), ('c', 'd', 8, 2), ('a', 'b', 7, 3)] {
+        one.say(near, network, &full(2, 4, mark), &two).await;
+        assert_eq!(two.heard(far).await, full(2, 4, mark));
+        two.say(far, network, &full(4, 2, mark), &one).await;
+        assert_eq!(one.heard(near).await, full(4, 2, mark));
+    }
+
+    // What is for one on the other network does not leave its host.
+    one.send('a', &full(2, 6, 4));
+    one.until_dropped("receiver").await;
+    one.say('c', 8, &full(2, 6, 5), &two).await;
+    assert_eq!(two.heard('e').await, full(2, 6, 5));
+
+    // A second NIC has no tap: there the switch goes the last step.
+    one.say('a', 7, &full(2, 5, 6), &two).await;
+    assert_eq!(two.heard('e').await, fabric::tagged(&full(2, 5, 6), 1));
+
+    // Who is no host of the cell is not heard.
+    one.send('a', &full(2, 4, 7));
+    let mut forged = one.wrapped(7, &full(2, 4, 7)).await;
+    let mut packet = Ipv4Packet::new_unchecked(&mut forged[IP..]);
+    packet.set_src_addr(Ipv4Addr::new(192, 0, 2, 66));
+    packet.fill_checksum();
+    UdpPacket::new_unchecked(&mut forged[UDP..]).set_checksum(0);
+    two.link.write(&forged).unwrap();
+    two.until_dropped("mac").await;
+
+    // It takes no process of ours.
+    drop((one.switch.take(), two.switch.take()));
+    for (near, far, network, mark) in [('a', 'b', 7, 8), ('c', 'd', 8, 9)] {
+        one.say(near, network, &full(2, 4, mark), &two).await;
+        assert_eq!(two.heard(far).await, full(2, 4, mark));
+        two.say(far, network, &full(4, 2, mark), &one).await;
+        assert_eq!(one.heard(near).await, full(4, 2, mark));
+    }
+}

@@ -1,0 +1,124 @@
+//! Addresses that servers of the building lend to container VMs here, as the node asks for them.
+//!
+//! Promises: an answer at once; who asks first makes the switch ask the server, and asks again.
+//! Does not: speak with servers, see [`Uplinks`]; nor renew, which guests do themselves.
+
+use super::fabric::Fabric;
+use super::outer::Uplinks;
+use super::state::FromSwitch;
+use super::wires::Task;
+use berth_model::NetworkId;
+use berth_model::guest::GuestLease;
+use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+use tokio::sync::oneshot::{self, error::TryRecvError};
+
+type Lease = (Ipv4Addr, GuestLease);
+
+pub struct Lending {
+    uplinks: Arc<Uplinks>,
+    /// By words of machines and slots of their NICs.
+    asked: BTreeMap<(String, u8), Asked>,
+}
+
+struct Asked {
+    network: NetworkId,
+    answer: oneshot::Receiver<Option<Lease>>,
+    _task: Task,
+}
+
+impl Lending {
+    pub fn new(uplinks: Arc<Uplinks>) -> Lending {
+        Lending { uplinks, asked: BTreeMap::new() }
+    }
+
+    /// Forgets NICs that are gone, also where there is another in their place.
+    pub fn follow(&mut self, fabric: &Fabric) {
+        self.asked.retain(|(word, slot), asked| {
+            fabric.gate(word, *slot).is_some_and(|gate| gate.nic.0 == asked.network)
+        });
+        self.uplinks.follow(fabric);
+    }
+
+    pub fn answer(&mut self, fabric: &Fabric, word: String, slot: u8) -> FromSwitch {
+        let refused = |reason: &str| FromSwitch::Refused { reason: reason.to_owned() };
+        let key = (word, slot);
+        let Some(asked) = self.asked.get_mut(&key) else {
+            let Some(asked) = self.ask(fabric, &key.0, slot) else {
+                return refused("no server gives this NIC an address");
+            };
+            self.asked.insert(key, asked);
+            return refused("a server is being asked");
+        };
+        let leased = match asked.answer.try_recv() {
+            Err(TryRecvError::Empty) => return refused("a server is being asked"),
+            Ok(leased) => leased,
+            Err(TryRecvError::Closed) => None,
+        };
+        // Whoever asks once more makes the switch do so, too.
+        self.asked.remove(&key);
+        match leased {
+            Some((address, lease)) => FromSwitch::Leased { address, lease },
+            None => refused("no server has given an address"),
+        }
+    }
+
+    fn ask(&self, fabric: &Fabric, word: &str, slot: u8) -> Option<Asked> {
+        let cable = fabric.state().cables.get(word)?;
+        let nic = cable.nics.iter().find(|nic| nic.slot == slot)?;
+        let outer = fabric.network_of(nic)?.outer.as_ref().filter(|outer| outer.dhcp)?;
+        let (uplink, mac) = (outer.uplink.clone(), nic.mac);
+        let wanted = Some(nic.address).filter(|address| !address.is_unspecified());
+        let (tell, answer) = oneshot::channel();
+        let uplinks = Arc::clone(&self.uplinks);
+        let task = Task::spawn(async move {
+            // Nobody waits for it once the machine is gone.
+            let _ = tell.send(uplinks.lease(&uplink, mac, wanted).await);
+        });
+        Some(Asked { network: nic.network, answer, _task: task })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fabric::tests::{cable, nic, told};
+    use crate::state::NetworkState;
+    use crate::wires::Wires;
+    use berth_model::Nic;
+    use berth_model::network::Outer;
+    use std::time::Duration;
+
+    #[actix_rt::test]
+    async fn who_asks_first_makes_the_switch_ask_and_who_asks_again_hears_what_came() {
+        let outer = Outer { uplink: "lan".into(), dhcp: true, dns: vec![] };
+        let nic = Nic { found: Some(Arc::new(told(1, Some(outer)))), ..nic(1, 2, 0) };
+        let mut state = NetworkState::default();
+        state.cables.insert("a".into(), cable(vec![nic]));
+        let fabric = Fabric::new(Arc::new(state), None);
+        let wires = Arc::new(Wires::new(Fabric::new(Arc::default(), None), None));
+        // Without a way there.
+        let mut lending = Lending::new(Uplinks::open(&BTreeMap::new(), &wires));
+        let mut ask = |word: &str| {
+            let answer = lending.answer(&fabric, word.to_owned(), 0);
+            let FromSwitch::Refused { reason } = answer else { panic!("{answer:?}") };
+            reason
+        };
+        assert_eq!(ask("b"), "no server gives this NIC an address");
+        for _ in 0..2 {
+            assert_eq!(ask("a"), "a server is being asked");
+            let heard = async {
+                loop {
+                    tokio::task::yield_now().await;
+                    let heard = ask("a");
+                    if heard != "a server is being asked" {
+                        return heard;
+                    }
+                }
+            };
+            let heard = tokio::time::timeout(Duration::from_secs(20), heard).await.unwrap();
+            assert_eq!(heard, "no server has given an address");
+        }
+    }
+}

@@ -1,0 +1,374 @@
+//! The switch: a process of its own that carries the frames of this host's container VMs.
+//!
+//! ```text
+//! node ─ NetworkState ─► Fabric: who may send what to whom          names: what guests ask
+//!                          │                                        gateway: the outside, published ports
+//! machines ─ Driver ─► Wires ─► other machines here, or the tunnel to other hosts' switches
+//! the building ─ Uplinks ─┘
+//! ```
+//! Promises: it goes on with its last state without any node or scheduler, also after a restart; an older
+//! generation is refused. Does not: learn anything from frames.
+
+mod changes;
+mod counters;
+mod driver;
+mod fabric;
+mod gateway;
+mod kept;
+pub(crate) mod kernel;
+mod lending;
+mod link;
+mod names;
+mod outer;
+mod sockets;
+mod state;
+mod tunnel;
+mod wires;
+
+pub use link::{Lease, Seen, Wish, attend};
+pub use state::{
+    Cable, Change, Configuration, Counts, FromSwitch, Introduction, NetworkState, ToSwitch, hello,
+};
+
+use berth_node_base::causes::with_causes;
+use berth_node_base::control::{self, ControlError, ControlLink};
+use berth_node_base::nic::{cables, tap_name};
+use berth_node_base::tap::is_any_there;
+use berth_node_base::validation::{OptionsError, absolute, word};
+use driver::Driver;
+use fabric::Fabric;
+use gateway::{Gateway, PublishOptions};
+use kept::Kept;
+use kernel::Kernel;
+use lending::Lending;
+use names::Names;
+use outer::Uplinks;
+use serde::{Deserialize, Serialize};
+use sockets::Sockets;
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::net::UnixStream;
+use tunnel::Tunnel;
+use wires::Wires;
+
+const SOCKET: &str = "switch.sock";
+/// Where administrators reach a host.
+pub const SSH_PORT: u16 = 22;
+/// The kernel's.
+const INTERFACE_NAME_MAX: usize = 15;
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Options {
+    /// The same as the node's: the socket between the two lies there.
+    pub run_directory: PathBuf,
+    /// Keeps the network state over restarts and boots.
+    pub state_directory: PathBuf,
+    /// Where switches of other hosts reach this one, over UDP. Without it the host has no networks.
+    pub tunnel: Option<SocketAddr>,
+    /// Published ports are served in this network namespace (its file), not in the switch's own.
+    pub publish_namespace: Option<PathBuf>,
+    /// Never served as published ports: what else listens there has to find them free when it
+    /// starts again. The node's own are known without.
+    #[serde(default = "own_ports")]
+    pub own_ports: BTreeSet<u16>,
+    /// At this port the kernel takes frames of other hosts as they are. Without it they go through
+    /// the tunnel, encrypted.
+    #[serde(default)]
+    pub vxlan: Option<u16>,
+    /// Networks of the building, by the names that the node's `networks` has.
+    #[serde(default)]
+    pub uplinks: BTreeMap<String, UplinkOptions>,
+}
+
+/// How this host reaches a network of the building: by one of these.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct UplinkOptions {
+    /// A bridge that is there.
+    pub bridge: Option<String>,
+    /// One without addresses of its own; it gets a bridge.
+    pub interface: Option<String>,
+    /// A tap that the operator made, and this process's user may open.
+    pub tap: Option<String>,
+}
+
+fn own_ports() -> BTreeSet<u16> {
+    [SSH_PORT].into()
+}
+
+/// Why the switch cannot do its work.
+#[derive(Debug, thiserror::Error)]
+pub enum SwitchError {
+    #[error(transparent)]
+    Options(#[from] OptionsError),
+    #[error(transparent)]
+    Control(#[from] ControlError),
+    #[error(
+        "network state in {} cannot be read; repair the disk, or delete the file to start with none",
+        path.display()
+    )]
+    Kept {
+        path: PathBuf,
+        #[source]
+        source: std::io::Error,
+    },
+    #[error("cannot make the state directory {}", path.display())]
+    Directory {
+        path: PathBuf,
+        #[source]
+        source: std::io::Error,
+    },
+    #[error("switches of other hosts cannot be served at {address}; is the address this host's?")]
+    Tunnel {
+        address: SocketAddr,
+        #[source]
+        source: std::io::Error,
+    },
+}
+
+impl Options {
+    /// Checks everything that can be checked without looking at the machine.
+    pub fn validate(&self) -> Result<(), OptionsError> {
+        absolute("run_directory", &self.run_directory)?;
+        absolute("state_directory", &self.state_directory)?;
+        if let Some(tunnel) = self.tunnel.filter(|tunnel| tunnel.ip().is_unspecified()) {
+            let (option, value) = ("tunnel", tunnel.to_string());
+            let rule = "it is an address at which other hosts reach this one";
+            return Err(OptionsError::Refused { option, value, rule });
+        }
+        if let Some(vxlan) = self.vxlan.filter(|vxlan| *vxlan == 0 || self.tunnel.is_none()) {
+            let (option, value) = ("vxlan", vxlan.to_string());
+            let rule = "it is 1 to 65,535, beside a `tunnel`";
+            return Err(OptionsError::Refused { option, value, rule });
+        }
+        for (name, uplink) in &self.uplinks {
+            word("uplinks", name)?;
+            uplink.check(name)?;
+        }
+        match &self.publish_namespace {
+            Some(namespace) => absolute("publish_namespace", namespace),
+            None => Ok(()),
+        }
+    }
+}
+
+impl UplinkOptions {
+    fn check(&self, name: &str) -> Result<(), OptionsError> {
+        let ways: Vec<&String> =
+            [&self.bridge, &self.interface, &self.tap].into_iter().flatten().collect();
+        let [way] = ways.as_slice() else {
+            let rule = "each has one of `bridge`, `interface` and `tap`";
+            return Err(OptionsError::Refused { option: "uplinks", value: name.to_owned(), rule });
+        };
+        if (1..=INTERFACE_NAME_MAX).contains(&way.len()) && !way.contains(['/', ' ']) {
+            return Ok(());
+        }
+        let rule = "it names an interface of this host, in at most 15 bytes";
+        Err(OptionsError::Refused { option: "uplinks", value: (*way).clone(), rule })
+    }
+}
+
+/// Where the switch of a host listens.
+pub fn socket(run_directory: &Path) -> PathBuf {
+    run_directory.join(SOCKET)
+}
+
+/// Runs until `shutdown` answers.
+pub async fn run(options: Options, shutdown: impl Future<Output = ()>) -> Result<(), SwitchError> {
+    options.validate()?;
+    std::fs::create_dir_all(&options.state_directory).map_err(|source| SwitchError::Directory {
+        path: options.state_directory.clone(),
+        source,
+    })?;
+    let kept = Kept::load(&options.state_directory)
+        .map_err(|(path, source)| SwitchError::Kept { path, source })?;
+    // First of all: where another switch runs, its cables stay its own.
+    let listener = control::bind(&socket(&options.run_directory)).await?;
+    let mut switch = Switch::start(&options, kept).await?;
+    let writing = actix_rt::spawn(switch.kept.write());
+    let _hearing = switch.wires.hear();
+    let generation = switch.kept.held().generation.0;
+    tracing::info!(generation, "switch runs with its last state");
+    tokio::pin!(shutdown);
+    // One node configures it: links are served one after the other, the newest replaces the others.
+    let mut link: Option<ControlLink> = None;
+    loop {
+        tokio::select! {
+            () = &mut shutdown => break,
+            accepted = listener.accept() => match accepted {
+                Ok((stream, _)) => link = admit(stream).await.or(link),
+                Err(error) => {
+                    tracing::warn!(%error, "switch cannot take a connection");
+                    tokio::time::sleep(Duration::from_secs(1)).await;
+                }
+            },
+            message = next(&mut link) => {
+                if let Err(error) = answer(&mut link, message, &mut switch).await {
+                    tracing::warn!(error = with_causes(&error), "link of a node broke");
+                    link = None;
+                }
+            }
+        }
+    }
+    drop(switch);
+    let _written = writing.await;
+    tracing::info!("switch ends; its state stays on disk");
+    Ok(())
+}
+
+/// All parts of the switch, and the state that they go by.
+struct Switch {
+    kept: Kept,
+    tunnel: Option<Arc<Tunnel>>,
+    wires: Arc<Wires>,
+    gateway: Arc<Gateway>,
+    /// The wires lead to its uplinks for as long as it is held here.
+    lending: Lending,
+    introduction: Introduction,
+    /// Why the kernel's driver is missing, until a machine needs it.
+    no_kernel: Option<io::Error>,
+}
+
+impl Switch {
+    async fn start(options: &Options, kept: Kept) -> Result<Switch, SwitchError> {
+        let tunnel = match options.tunnel {
+            Some(address) => Some(
+                Tunnel::open(address, &options.state_directory)
+                    .await
+                    .map_err(|source| SwitchError::Tunnel { address, source })?,
+            ),
+            None => None,
+        };
+        let nothing = Fabric::new(Arc::default(), None);
+        let wires = Arc::new(Wires::new(nothing, tunnel.clone()));
+        let (drivers, no_kernel) = drivers(options, &wires);
+        wires.drive(drivers);
+        let uplinks = Uplinks::open(&options.uplinks, &wires);
+        wires.lead_out(&uplinks);
+        let publishing = PublishOptions {
+            namespace: options.publish_namespace.clone(),
+            own_ports: options.own_ports.clone(),
+        };
+        let gateway = Gateway::new(Arc::clone(&wires), Names::new(), publishing);
+        wires.lead_to(&gateway);
+        let own = tunnel.as_ref().map(|tunnel| tunnel.own());
+        let vxlan = options.vxlan.filter(|_| no_kernel.is_none());
+        let address = own.map(|own| own.address.ip());
+        let introduction = Introduction {
+            switch: own,
+            vxlan: address.zip(vxlan).map(SocketAddr::from),
+            own_ports: options.own_ports.clone(),
+            publish_namespace: options.publish_namespace.clone(),
+        };
+        let lending = Lending::new(uplinks);
+        let mut switch = Switch { kept, tunnel, wires, gateway, lending, introduction, no_kernel };
+        switch.follow();
+        Ok(switch)
+    }
+
+    /// Goes by what is held.
+    fn follow(&mut self) {
+        let fabric = Fabric::new(self.kept.held().state, self.introduction.switch);
+        if let Some(tunnel) = &self.tunnel {
+            tunnel.know(fabric.hosts());
+        }
+        self.wires.follow(fabric);
+        let fabric = self.wires.fabric();
+        self.gateway.follow(&fabric);
+        self.lending.follow(&fabric);
+        let taps = || fabric.state().cables.keys().map(|word| tap_name(word));
+        if let Some(error) = self.no_kernel.take_if(|_| is_any_there(taps())) {
+            let advice = "run the switch as root, as the node is";
+            tracing::warn!(%error, advice, "container VMs with taps are cut off");
+        }
+    }
+
+    /// All but the last begin the answer, which has a bounded length each.
+    fn answer(&mut self, message: ToSwitch) -> Vec<FromSwitch> {
+        let answer = match message {
+            ToSwitch::Tell => return self.tell(),
+            ToSwitch::Count => {
+                // The node asks again and again: what failed is tried again as often.
+                self.wires.plug_in();
+                self.count()
+            }
+            ToSwitch::Introduce => FromSwitch::Reached(self.introduction.clone()),
+            ToSwitch::Change(change) => match self.kept.take(*change) {
+                Ok(()) => {
+                    self.follow();
+                    self.count()
+                }
+                Err(reason) => FromSwitch::Refused { reason },
+            },
+            ToSwitch::Lease { word, slot } => self.lending.answer(&self.wires.fabric(), word, slot),
+        };
+        vec![answer]
+    }
+
+    fn tell(&self) -> Vec<FromSwitch> {
+        let Configuration { generation, state } = self.kept.held();
+        let parts = state.changes_since(&Configuration::default());
+        let parts = parts.into_iter().map(|part| FromSwitch::Told(Box::new(part)));
+        parts.chain([FromSwitch::Holds(generation)]).collect()
+    }
+
+    fn count(&self) -> FromSwitch {
+        FromSwitch::Kept { generation: self.kept.held().generation, counts: self.wires.counts() }
+    }
+}
+
+/// That of the kernel first, where it may be had: it serves machines that have taps. Where it may
+/// not, that is as it should be for as long as none has one; and why.
+fn drivers(options: &Options, wires: &Arc<Wires>) -> (Vec<Arc<dyn Driver>>, Option<io::Error>) {
+    let mut drivers: Vec<Arc<dyn Driver>> = Vec::new();
+    let opened = Kernel::open(wires, options.vxlan, &options.uplinks);
+    let no_kernel = opened.map(|kernel| drivers.push(kernel)).err();
+    if let Some(error) = no_kernel.as_ref().filter(|_| options.vxlan.is_some()) {
+        tracing::warn!(%error, "the kernel carries no frames: all go through this process");
+    }
+    drivers.push(Sockets::new(cables(&options.run_directory), wires));
+    (drivers, no_kernel)
+}
+
+async fn admit(stream: UnixStream) -> Option<ControlLink> {
+    match ControlLink::open(stream, &hello()).await {
+        Ok(link) => Some(link),
+        Err(error) => {
+            tracing::warn!(error = with_causes(&error), "switch refuses a peer");
+            None
+        }
+    }
+}
+
+async fn next(link: &mut Option<ControlLink>) -> Result<Option<ToSwitch>, ControlError> {
+    match link {
+        Some(link) => link.receive().await,
+        None => std::future::pending().await,
+    }
+}
+
+async fn answer(
+    link: &mut Option<ControlLink>,
+    message: Result<Option<ToSwitch>, ControlError>,
+    switch: &mut Switch,
+) -> Result<(), ControlError> {
+    let Some(message) = message? else {
+        *link = None;
+        return Ok(());
+    };
+    let Some(link) = link else { return Ok(()) };
+    for part in switch.answer(message) {
+        link.send(&part).await?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod parsers;
+#[cfg(test)]
+mod tests;

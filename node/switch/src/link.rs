@@ -1,0 +1,228 @@
+//! The node's side of the link to the switch: sees that it holds the host's network state.
+
+use super::{Configuration, FromSwitch, Introduction, NetworkState, ToSwitch, hello, socket};
+use berth_metrics::node::NodeMetrics;
+use berth_model::Generation;
+use berth_model::guest::GuestLease;
+use berth_model::network::SwitchAddress;
+use berth_node_base::causes::with_causes;
+use berth_node_base::control::{ControlError, ControlLink};
+use std::net::Ipv4Addr;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::time::{Interval, MissedTickBehavior};
+
+/// How often the switch is looked for, and asked how much it did.
+const PERIOD: Duration = Duration::from_secs(1);
+/// How often it is asked for an address that a server has not given yet.
+const LEASE_PERIOD: Duration = Duration::from_millis(200);
+/// A switch that says nothing for so long is stuck.
+const ANSWER_LIMIT: Duration = Duration::from_secs(5);
+
+/// An address of a server of the building.
+pub type Lease = (Ipv4Addr, GuestLease);
+
+/// For the lease of a machine's NIC. It is over when nobody waits for the answer any more.
+pub struct Wish {
+    pub word: String,
+    pub slot: u8,
+    pub answer: oneshot::Sender<Lease>,
+}
+
+/// What the switch was last seen to do.
+#[derive(Clone, Default)]
+pub struct Seen {
+    /// `None` until the switch was reached once.
+    pub uses: Option<Arc<NetworkState>>,
+    /// What it said of itself; `None` while this node does not reach it.
+    pub introduction: Option<Introduction>,
+}
+
+impl Seen {
+    /// Where switches of other hosts reach it.
+    pub fn address(&self) -> Option<SwitchAddress> {
+        self.introduction.as_ref()?.switch
+    }
+}
+
+struct Attendant {
+    wanted: watch::Receiver<Option<Arc<NetworkState>>>,
+    seen: watch::Sender<Seen>,
+    wishes: mpsc::UnboundedReceiver<Wish>,
+    /// Those that the switch was asked for.
+    open: Vec<Wish>,
+    metrics: NodeMetrics,
+    /// Why there is no switch, as it was last said.
+    missed: Option<String>,
+}
+
+/// Sees that the switch has what is wanted (`None`: nobody knows yet, it keeps what it has), and tells what it
+/// uses. Ends when nobody can want anything any more.
+pub async fn attend(
+    run_directory: PathBuf,
+    wanted: watch::Receiver<Option<Arc<NetworkState>>>,
+    seen: watch::Sender<Seen>,
+    wishes: mpsc::UnboundedReceiver<Wish>,
+    metrics: NodeMetrics,
+) {
+    let path = socket(&run_directory);
+    let mut attendant = Attendant { wanted, seen, wishes, open: Vec::new(), metrics, missed: None };
+    let mut clock = interval(PERIOD);
+    loop {
+        clock.tick().await;
+        let Err(error) = attendant.converse(&path, &mut clock).await else { return };
+        let error = with_causes(&error);
+        attendant.forget_wishes();
+        attendant.metrics.switch_connected.set(0);
+        attendant.seen.send_if_modified(|seen| seen.introduction.take().is_some());
+        if attendant.missed.as_ref() != Some(&error) {
+            tracing::warn!(error, "no switch");
+            attendant.missed = Some(error);
+        }
+    }
+}
+
+impl Attendant {
+    /// Those that nobody waits for any more: they would pile up while there is no switch.
+    fn forget_wishes(&mut self) {
+        while let Ok(wish) = self.wishes.try_recv() {
+            self.open.push(wish);
+        }
+        self.open.retain(|wish| !wish.answer.is_closed());
+    }
+
+    async fn converse(&mut self, path: &Path, clock: &mut Interval) -> Result<(), ControlError> {
+        let mut link = ControlLink::connect(path, &hello()).await?;
+        tracing::info!("switch is there");
+        self.metrics.switch_connected.set(1);
+        self.missed = None;
+        self.take(link.ask(&ToSwitch::Introduce).await?);
+        let mut held = self.look(&mut link).await?;
+        let mut lease_clock = interval(LEASE_PERIOD);
+        loop {
+            let wanted = self.wanted.borrow_and_update().clone();
+            if let Some(state) = wanted.filter(|state| *state != held.state) {
+                let Some(next) = self.bring(&mut link, &held, state).await? else {
+                    clock.tick().await;
+                    held = self.look(&mut link).await?;
+                    continue;
+                };
+                held = next;
+            }
+            tokio::select! {
+                changed = self.wanted.changed() => if changed.is_err() {
+                    return Ok(());
+                },
+                Some(wish) = self.wishes.recv() => self.open.push(wish),
+                _ = lease_clock.tick(), if !self.open.is_empty() => self.lease(&mut link).await?,
+                _ = clock.tick() => self.take(link.ask(&ToSwitch::Count).await?),
+            }
+        }
+    }
+
+    /// Tells the switch what is new, a piece after the other; `None` if it refuses.
+    async fn bring(
+        &self,
+        link: &mut ControlLink,
+        held: &Configuration,
+        state: Arc<NetworkState>,
+    ) -> Result<Option<Configuration>, ControlError> {
+        let mut generation = held.generation;
+        for change in state.changes_since(held) {
+            generation = change.generation;
+            match link.ask(&ToSwitch::Change(Box::new(change))).await? {
+                FromSwitch::Refused { reason } => {
+                    tracing::warn!(reason, "switch refuses its state");
+                    return Ok(None);
+                }
+                answer @ (FromSwitch::Kept { .. }
+                | FromSwitch::Told(_)
+                | FromSwitch::Holds(_)
+                | FromSwitch::Reached(_)
+                | FromSwitch::Leased { .. }) => self.take(answer),
+            }
+        }
+        self.seen.send_modify(|seen| seen.uses = Some(Arc::clone(&state)));
+        Ok(Some(Configuration { generation, state }))
+    }
+
+    /// What the switch holds and uses.
+    async fn look(&self, link: &mut ControlLink) -> Result<Configuration, ControlError> {
+        let mut state = NetworkState::default();
+        let mut answer: FromSwitch = link.ask(&ToSwitch::Tell).await?;
+        let generation = loop {
+            match answer {
+                FromSwitch::Told(part) => state.change(*part),
+                FromSwitch::Holds(generation) => break generation,
+                FromSwitch::Kept { .. }
+                | FromSwitch::Refused { .. }
+                | FromSwitch::Reached(_)
+                | FromSwitch::Leased { .. } => {
+                    self.take(answer);
+                    return Ok(Configuration::default());
+                }
+            }
+            let next = tokio::time::timeout(ANSWER_LIMIT, link.receive()).await;
+            let next = next.map_err(|_| ControlError::TimedOut("tell all of its state"))?;
+            answer = next?.ok_or(ControlError::ClosedEarly)?;
+        };
+        self.show(generation);
+        let state = Arc::new(state);
+        self.seen.send_modify(|seen| seen.uses = Some(Arc::clone(&state)));
+        Ok(Configuration { generation, state })
+    }
+
+    /// Asks for the addresses that somebody waits for.
+    async fn lease(&mut self, link: &mut ControlLink) -> Result<(), ControlError> {
+        self.open.retain(|wish| !wish.answer.is_closed());
+        let mut at = 0;
+        while let Some(Wish { word, slot, .. }) = self.open.get(at) {
+            let question = ToSwitch::Lease { word: word.clone(), slot: *slot };
+            match link.ask(&question).await? {
+                FromSwitch::Leased { address, lease } => {
+                    // Who waited may have given up just now.
+                    let _ = self.open.swap_remove(at).answer.send((address, lease));
+                }
+                FromSwitch::Refused { .. }
+                | FromSwitch::Told(_)
+                | FromSwitch::Holds(_)
+                | FromSwitch::Kept { .. }
+                | FromSwitch::Reached(_) => at += 1,
+            }
+        }
+        Ok(())
+    }
+
+    fn take(&self, answer: FromSwitch) {
+        match answer {
+            FromSwitch::Holds(generation) => self.show(generation),
+            FromSwitch::Kept { generation, counts } => {
+                self.show(generation);
+                self.metrics.switch_counted(&counts.frames, &counts.dropped);
+                let whole = |count: u64| i64::try_from(count).unwrap_or(i64::MAX);
+                self.metrics.switch_connections.set(whole(counts.connections));
+                self.metrics.switch_ports_unserved.set(whole(counts.ports_unserved));
+                self.metrics.switch_kernel_networks.set(whole(counts.kernel_networks));
+                self.metrics.switch_leases.set(whole(counts.leases));
+            }
+            FromSwitch::Refused { reason } => tracing::warn!(reason, "switch does not answer"),
+            FromSwitch::Reached(introduction) => {
+                self.seen.send_modify(|seen| seen.introduction = Some(introduction));
+            }
+            // Nobody asked for it.
+            FromSwitch::Told(_) | FromSwitch::Leased { .. } => {}
+        }
+    }
+
+    fn show(&self, generation: Generation) {
+        self.metrics.switch_generation.set(i64::try_from(generation.0).unwrap_or(i64::MAX));
+    }
+}
+
+fn interval(period: Duration) -> Interval {
+    let mut clock = tokio::time::interval(period);
+    clock.set_missed_tick_behavior(MissedTickBehavior::Skip);
+    clock
+}

@@ -1,0 +1,69 @@
+//! Who has which name on which network, made once for each state: a question costs the same,
+//! however many neighbours there are.
+//!
+//! Promises: it is of the state that it was made of. Does not: look through networks that nobody
+//! asks about.
+
+use crate::NetworkState;
+use crate::gateway::Reach;
+use berth_model::{ContainerId, NetworkId};
+use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+
+pub struct Index {
+    pub state: Arc<NetworkState>,
+    networks: Mutex<BTreeMap<NetworkId, Arc<Members>>>,
+    reach: OnceLock<Reach>,
+}
+
+/// Of one network.
+#[derive(Default)]
+struct Members {
+    named: BTreeMap<String, Vec<Ipv4Addr>>,
+    of_containers: BTreeMap<ContainerId, Vec<Ipv4Addr>>,
+}
+
+impl Index {
+    pub fn new(state: Arc<NetworkState>) -> Index {
+        Index { state, networks: Mutex::default(), reach: OnceLock::new() }
+    }
+
+    /// Of all who have this name, in lower case.
+    pub fn find(&self, network: NetworkId, name: &str) -> Vec<Ipv4Addr> {
+        self.members(network).named.get(name).cloned().unwrap_or_default()
+    }
+
+    pub fn of_container(&self, network: NetworkId, container: ContainerId) -> Vec<Ipv4Addr> {
+        self.members(network).of_containers.get(&container).cloned().unwrap_or_default()
+    }
+
+    /// Whom guests reach.
+    pub fn reach(&self) -> &Reach {
+        self.reach.get_or_init(|| Reach::new(&self.state, false))
+    }
+
+    fn members(&self, network: NetworkId) -> Arc<Members> {
+        let mut networks = self.networks.lock().unwrap_or_else(PoisonError::into_inner);
+        let members = networks.entry(network);
+        Arc::clone(members.or_insert_with(|| Arc::new(Members::new(&self.state, network))))
+    }
+}
+
+impl Members {
+    fn new(state: &NetworkState, network: NetworkId) -> Members {
+        let all = (network, Ipv4Addr::UNSPECIFIED)..=(network, Ipv4Addr::BROADCAST);
+        let mut members = Members::default();
+        for (&(_, address), neighbour) in state.directory.neighbours.range(all) {
+            members.of_containers.entry(neighbour.container).or_default().push(address);
+            for name in &neighbour.names {
+                let named = members.named.entry(name.clone()).or_default();
+                // It may have the same name twice.
+                if named.last() != Some(&address) {
+                    named.push(address);
+                }
+            }
+        }
+        members
+    }
+}

@@ -1,0 +1,312 @@
+//! What one host's switch is told of networks, computed from a fleet.
+//!
+//! Promises: told bit by bit, a host knows what it would know if it were told the whole. It hears
+//! of the networks that its container VMs are on, of the published ports and of all hosts of its
+//! cluster, and, while it has somebody on a network, of the addresses of all hosts.
+//! Looks only at what changed since the last time. Does not: send; the session does.
+
+use crate::fleet::{Fleet, Published, Whereabouts};
+use berth_model::network::{DirectoryUpdate, HostAddresses, Neighbour, PortTarget};
+use berth_model::{Cluster, ClusterId, HostId, HostPort, Network, NetworkId, SwitchAddress};
+use imbl::OrdMap;
+use imbl::ordmap::DiffItem;
+use std::collections::BTreeSet;
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+
+/// What a host was sent last.
+#[derive(Clone, Debug)]
+pub struct Sent {
+    seen: Whereabouts,
+    place: Place,
+    /// Networks that its container VMs are on.
+    on: BTreeSet<NetworkId>,
+}
+
+/// Which published ports a host knows hangs on it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Place {
+    cluster: ClusterId,
+    /// Each host of the cluster serves the published ports of its own container VMs alone.
+    alone: bool,
+}
+
+impl Place {
+    fn of(fleet: &Fleet, seen: &Whereabouts, host: HostId) -> Option<Place> {
+        let cluster = fleet.host(host)?.cluster;
+        let alone = seen.clusters.get(&cluster).is_some_and(serves_alone);
+        Some(Place { cluster, alone })
+    }
+
+    /// Where a port leads, if it is one of the cluster's.
+    fn target(&self, published: Option<&Arc<Published>>) -> Option<PortTarget> {
+        let (cluster, target) = published?.at.as_ref()?;
+        let is_known = *cluster == self.cluster;
+        is_known.then(|| PortTarget { alone: self.alone, ..target.clone() })
+    }
+}
+
+/// What is new for `host` since `sent`, which is brought up to date; the whole if that is `None`. `None` if
+/// nothing is new.
+pub fn directory_for(
+    fleet: &Fleet,
+    host: HostId,
+    sent: &mut Option<Sent>,
+) -> Option<DirectoryUpdate> {
+    let seen = fleet.whereabouts();
+    let place = Place::of(fleet, &seen, host)?;
+    let now = Sent { seen, place, on: networks_on(fleet, host) };
+    let before = sent.take().filter(|sent| sent.place == place);
+    let whole = before.is_none();
+    let nothing = || Sent { seen: Whereabouts::default(), place, on: BTreeSet::new() };
+    let before = before.unwrap_or_else(nothing);
+    let update = DirectoryUpdate {
+        whole,
+        networks: networks(&before, &now),
+        neighbours: neighbours(&before, &now),
+        ports: ports(&before, &now),
+        hosts: hosts(&before, &now),
+        addresses: addresses(&before, &now),
+    };
+    *sent = Some(now);
+    let nothing_new = DirectoryUpdate { whole, ..DirectoryUpdate::default() };
+    (whole || update != nothing_new).then_some(update)
+}
+
+/// Hosts for which there may be something new since `seen`, which is brought up to date. Those that came to a
+/// network or left one are found by their assignments.
+pub fn hosts_concerned(fleet: &Fleet, seen: &mut Whereabouts) -> BTreeSet<HostId> {
+    let now = fleet.whereabouts();
+    let before = std::mem::replace(seen, now.clone());
+    if changes(&before.addresses, &now.addresses).next().is_some() {
+        return fleet.hosts().map(|host| host.id).collect();
+    }
+    let clusters = clusters_concerned(&before, &now);
+    let members = clusters.into_iter().flat_map(|cluster| fleet.hosts_of(cluster));
+    let members = members.map(|host| host.id);
+    let neighbours = changes(&before.neighbours, &now.neighbours).map(|((network, _), _)| network);
+    let networks = changes(&before.networks, &now.networks).map(|(network, _)| network);
+    let changed: BTreeSet<NetworkId> = neighbours.chain(networks).collect();
+    let users = changed.into_iter().flat_map(|network| fleet.network_users(network));
+    let ends = users.flat_map(|vm| {
+        let target = fleet.migration_of(vm.id).map(|migration| migration.to);
+        vm.state.charged().map(|(host, _)| host).into_iter().chain(target)
+    });
+    ends.chain(members).collect()
+}
+
+/// Those whose hosts serve other ports than before, or speak to other switches.
+fn clusters_concerned(before: &Whereabouts, now: &Whereabouts) -> BTreeSet<ClusterId> {
+    let mut clusters = BTreeSet::new();
+    for (port, new) in changes(&before.published, &now.published) {
+        let at = |published: Option<&Arc<Published>>| published.and_then(|one| one.at.clone());
+        let (old, new) = (at(before.published.get(&port)), at(new));
+        if old != new {
+            clusters.extend([old, new].into_iter().flatten().map(|(cluster, _)| cluster));
+        }
+    }
+    for (host, new) in changes(&before.switches, &now.switches) {
+        let both = [before.switches.get(&host), new].into_iter().flatten();
+        clusters.extend(both.map(|(cluster, _)| *cluster));
+    }
+    for (cluster, new) in changes(&before.clusters, &now.clusters) {
+        let old = before.clusters.get(&cluster).is_some_and(serves_alone);
+        if old != new.is_some_and(serves_alone) {
+            clusters.insert(cluster);
+        }
+    }
+    clusters
+}
+
+fn serves_alone(cluster: &Arc<Cluster>) -> bool {
+    cluster.serves_ports_where_it_runs()
+}
+
+fn networks_on(fleet: &Fleet, host: HostId) -> BTreeSet<NetworkId> {
+    let coming = fleet.migrations_to(host).filter_map(|one| fleet.container(one.container));
+    let here = fleet.placed_on(host).chain(coming);
+    let attached = here.filter_map(|vm| vm.spec.network.attachments());
+    let networks = attached.flat_map(|attachments| &attachments.nics).map(|nic| nic.network);
+    networks.filter(|network| fleet.network(*network).is_some()).collect()
+}
+
+fn networks(before: &Sent, now: &Sent) -> Vec<(NetworkId, Option<Box<Network>>)> {
+    let left = before.on.difference(&now.on).map(|id| (*id, None));
+    let there = now.on.iter().filter_map(|id| {
+        let network = now.seen.networks.get(id)?;
+        let known = before.seen.networks.get(id).filter(|_| before.on.contains(id));
+        (known != Some(network)).then(|| (*id, Some(Box::new(Network::clone(network)))))
+    });
+    left.chain(there).collect()
+}
+
+fn neighbours(before: &Sent, now: &Sent) -> Vec<((NetworkId, Ipv4Addr), Option<Neighbour>)> {
+    let mut news = Vec::new();
+    for network in before.on.difference(&now.on) {
+        news.extend(all_on(&before.seen, *network).map(|(key, _)| (key, None)));
+    }
+    for network in now.on.difference(&before.on) {
+        let all = all_on(&now.seen, *network);
+        news.extend(all.map(|(key, neighbour)| (key, Some(Neighbour::clone(neighbour)))));
+    }
+    let changed = changes(&before.seen.neighbours, &now.seen.neighbours);
+    let stays = |network: &NetworkId| before.on.contains(network) && now.on.contains(network);
+    let changed = changed.filter(|((network, _), _)| stays(network));
+    news.extend(changed.map(|(key, new)| (key, new.map(|new| Neighbour::clone(new)))));
+    news
+}
+
+fn all_on(
+    seen: &Whereabouts,
+    network: NetworkId,
+) -> impl Iterator<Item = ((NetworkId, Ipv4Addr), &Arc<Neighbour>)> {
+    let range = (network, Ipv4Addr::UNSPECIFIED)..=(network, Ipv4Addr::BROADCAST);
+    seen.neighbours.range(range).map(|(key, neighbour)| (*key, neighbour))
+}
+
+fn ports(before: &Sent, now: &Sent) -> Vec<(HostPort, Option<PortTarget>)> {
+    let changed = changes(&before.seen.published, &now.seen.published);
+    let news = changed.filter_map(|(port, new)| {
+        let old = now.place.target(before.seen.published.get(&port));
+        let new = now.place.target(new);
+        (old != new).then_some((port, new))
+    });
+    news.collect()
+}
+
+fn hosts(before: &Sent, now: &Sent) -> Vec<(HostId, Option<SwitchAddress>)> {
+    let switch = |reached: Option<&(ClusterId, SwitchAddress)>| {
+        reached.filter(|(cluster, _)| *cluster == now.place.cluster).map(|(_, switch)| *switch)
+    };
+    let changed = changes(&before.seen.switches, &now.seen.switches);
+    let news = changed.filter_map(|(host, new)| {
+        let (old, new) = (switch(before.seen.switches.get(&host)), switch(new));
+        (old != new).then_some((host, new))
+    });
+    news.collect()
+}
+
+/// Guests do not reach hosts, so a host without any need not know where they are.
+fn addresses(before: &Sent, now: &Sent) -> Vec<(HostId, Option<HostAddresses>)> {
+    let needed = |sent: &Sent| {
+        if sent.on.is_empty() { OrdMap::new() } else { sent.seen.addresses.clone() }
+    };
+    let (before, now) = (needed(before), needed(now));
+    let changed = changes(&before, &now);
+    changed.map(|(host, new)| (host, new.map(|new| HostAddresses::clone(new)))).collect()
+}
+
+/// What became of each entry that is not what it was.
+fn changes<'a, K: Ord + Copy, V: PartialEq>(
+    before: &'a OrdMap<K, V>,
+    now: &'a OrdMap<K, V>,
+) -> impl Iterator<Item = (K, Option<&'a V>)> {
+    before.diff(now).map(|item| match item {
+        DiffItem::Add(key, new) | DiffItem::Update { new: (key, new), .. } => (*key, Some(new)),
+        DiffItem::Remove(key, _) => (*key, None),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fleet::testing::*;
+    use berth_model::CommandBody;
+    use berth_model::network::Directory;
+
+    #[derive(Default)]
+    struct Switch {
+        sent: Option<Sent>,
+        told: Directory,
+    }
+
+    impl Switch {
+        /// Tells it what is new, and compares that with the whole. Says how many networks,
+        /// neighbours, ports, hosts and addresses of hosts it knows now, or nothing if it was told
+        /// nothing.
+        fn tell(&mut self, cell: &Cell, host: u8) -> Option<[usize; 5]> {
+            let update = directory_for(&cell.fleet, host_id(host), &mut self.sent);
+            let is_told = update.is_some();
+            update.into_iter().for_each(|update| self.told.update(update));
+            let mut whole = Directory::default();
+            whole.update(directory_for(&cell.fleet, host_id(host), &mut None).unwrap());
+            assert_eq!(self.told, whole);
+            let Directory { networks, neighbours, ports, hosts, addresses } = whole;
+            let known = [networks.len(), neighbours.len(), ports.len(), hosts.len()];
+            is_told.then_some([known[0], known[1], known[2], known[3], addresses.len()])
+        }
+    }
+
+    #[test]
+    fn a_host_hears_of_the_networks_that_it_has_and_of_all_ports_and_hosts_of_its_cluster() {
+        let mut cell = Cell::with_networks(2);
+        cell.host(3, switched(3, facts(3, "side", &[100])));
+        let mut switches = [Switch::default(), Switch::default(), Switch::default()];
+        let mut tell = |cell: &Cell| [1, 2, 3].map(|n| switches[n - 1].tell(cell, n as u8));
+        let alone = Some([0, 0, 0, 1, 0]);
+        assert_eq!(tell(&cell), [Some([0, 0, 0, 2, 0]), Some([0, 0, 0, 2, 0]), alone]);
+        assert_eq!(tell(&cell), [None; 3]);
+        cell.create_spec(1, 100, attached(vec![nic(1)], vec![port(80, 80)]));
+        cell.create_spec(2, 100, attached(vec![nic(2)], Vec::new()));
+        cell.start(1, 1);
+        let epoch = cell.run(2, 2);
+        assert_eq!(tell(&cell), [Some([1, 1, 1, 2, 3]), Some([1, 1, 1, 2, 3]), None]);
+        let nic = Box::new(nic(1));
+        cell.apply(CommandBody::ConnectContainer { id: vm_id(2), nic }).unwrap();
+        assert_eq!(tell(&cell), [Some([1, 2, 1, 2, 3]), Some([2, 3, 1, 2, 3]), None]);
+        cell.exited(2, 2, epoch, 0);
+        assert_eq!(tell(&cell), [Some([1, 1, 1, 2, 3]), Some([0, 0, 1, 2, 0]), None]);
+        // In another cluster there are other ports.
+        cell.host(2, switched(2, facts(2, "side", &[100])));
+        let other = Some([0, 0, 0, 2, 0]);
+        assert_eq!(tell(&cell), [Some([1, 1, 1, 1, 3]), other, other]);
+    }
+
+    #[test]
+    fn ports_that_are_served_where_they_lead_are_known_to_all_hosts_of_the_cluster() {
+        let mut cell = Cell::with_networks(2);
+        cell.create_spec(1, 100, attached(vec![nic(1)], vec![port(80, 80)]));
+        cell.run(1, 1);
+        let mut switches = [Switch::default(), Switch::default()];
+        let mut ports = |cell: &Cell| {
+            [1, 2].map(|n| {
+                switches[n - 1].tell(cell, n as u8);
+                switches[n - 1].told.ports.values().map(|target| target.alone).collect::<Vec<_>>()
+            })
+        };
+        assert_eq!(ports(&cell), [[false], [false]]);
+        let mut seen = cell.fleet.whereabouts();
+        let policy = cell.fleet.cluster(CLUSTER).unwrap().policy.clone();
+        let set_up = |ports_where_it_runs| CommandBody::SetUpCluster {
+            cluster: CLUSTER,
+            policy: policy.clone(),
+            ports_where_it_runs,
+        };
+        cell.apply(set_up(true)).unwrap();
+        assert_eq!(hosts_concerned(&cell.fleet, &mut seen).len(), 2);
+        assert_eq!(ports(&cell), [[true], [true]]);
+        cell.apply(set_up(false)).unwrap();
+        assert_eq!(ports(&cell), [[false], [false]]);
+    }
+
+    #[test]
+    fn those_are_concerned_who_share_a_network_and_a_cluster_by_its_ports_and_hosts() {
+        let mut cell = Cell::with_networks(3);
+        cell.host(5, switched(5, facts(5, "side", &[100])));
+        let mut seen = cell.fleet.whereabouts();
+        let mut concerned = |cell: &Cell| hosts_concerned(&cell.fleet, &mut seen).len();
+        cell.create_spec(1, 100, attached(vec![nic(1)], Vec::new()));
+        cell.create_spec(2, 100, attached(vec![nic(1)], vec![port(80, 80)]));
+        assert_eq!(concerned(&cell), 0);
+        cell.run(1, 1);
+        assert_eq!(concerned(&cell), 1);
+        cell.apply(CommandBody::StartContainer { id: vm_id(2) }).unwrap();
+        assert_eq!(concerned(&cell), 0, "it leads nowhere yet");
+        let host =
+            berth_model::command::Decision::Host { host: host_id(2), epoch: berth_model::Epoch(1) };
+        cell.place(2, host).unwrap();
+        assert_eq!(concerned(&cell), 3);
+        cell.host(4, switched(4, facts(4, "main", &[100])));
+        assert_eq!(concerned(&cell), 5, "guests reach it at none of its addresses");
+    }
+}

@@ -1,0 +1,4 @@
+//! Tokens and revoked certificates.
+
+pub(super) mod revocations;
+pub(super) mod tokens;

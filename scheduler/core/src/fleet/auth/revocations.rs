@@ -1,0 +1,142 @@
+//! Certificates that count no longer, though their time is not over.
+//!
+//! Promises: from the command that revokes a holder's certificates on, no command of one who shows
+//! one of them is applied; an entry is forgotten once none of them could be valid any more; there are
+//! at most [`REVOCATIONS_MAX`]. Who had certificates of an endpoint that is gone is nobody to the next of
+//! its name, unless a thousand were revoked since. No replica of the group is cut off: one that shows such
+//! a certificate needs another first. Does not: see certificates. Each listener holds what it is shown
+//! against this.
+
+use crate::fleet::{At, Fleet, hash};
+use berth_model::auth::certificate::{Certificate, Holder, Revocation, Revocations};
+use berth_model::change::{Answer, Change};
+use berth_model::{FeatureLevel, Rejection, Timestamp};
+use std::sync::Arc;
+
+/// Every node is told all of them.
+pub(in crate::fleet) const REVOCATIONS_MAX: usize = 1000;
+/// What the certificates of replicas name as their role, and those of tenants.
+const SCHEDULER: &str = "scheduler";
+const ENDPOINT: &str = "endpoint";
+/// No certificate of an endpoint is valid for longer. Every replica must count alike, so that it changes
+/// with a feature level only.
+pub(in crate::fleet) const ENDPOINT_CERTIFIED_MS: u64 = 826 * 24 * 60 * 60 * 1000;
+
+/// Looked at much more often than changed, so it is shared whole.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(in crate::fleet) struct Revoked {
+    held: Arc<Revocations>,
+    /// When the first is forgotten.
+    next_end: Option<Timestamp>,
+    /// 0 while there are none.
+    hash: u64,
+}
+
+impl Revoked {
+    pub fn new(held: Revocations) -> Self {
+        let next_end = held.values().map(|revocation| revocation.ends).min();
+        let hash = if held.is_empty() { 0 } else { hash::kept(&held) };
+        Self { held: Arc::new(held), next_end, hash }
+    }
+
+    pub fn expire(&mut self, now: Timestamp) {
+        if self.next_end.is_some_and(|end| end <= now) {
+            let mut left = (*self.held).clone();
+            left.retain(|_, revocation| revocation.ends > now);
+            *self = Self::new(left);
+        }
+    }
+
+    pub fn hash(&self) -> u64 {
+        self.hash
+    }
+}
+
+impl Fleet {
+    /// By holder.
+    pub fn revocations(&self) -> &Arc<Revocations> {
+        &self.revoked.held
+    }
+
+    /// Whether this certificate counts no longer.
+    pub fn revokes(&self, shown: &Certificate) -> bool {
+        let revocation = self.revoked.held.get(&shown.holder);
+        revocation.is_some_and(|revocation| shown.issued_at <= revocation.at)
+    }
+
+    /// Those that were issued `until` then, or until now. `longest_ms` is how long a certificate may be
+    /// valid. What was revoked before stays so.
+    pub(in crate::fleet) fn revoke_certificates(
+        &mut self,
+        at: At,
+        holder: Holder,
+        until: Option<Timestamp>,
+        longest_ms: u64,
+    ) -> Answer {
+        if !holder.is_well_formed() {
+            return Err(invalid(&holder, "a role and an id, such as client/alice".to_owned()));
+        }
+        let until = until.map_or(at.time, |until| until.min(at.time));
+        let replica = Some(&holder).filter(|holder| holder.role == SCHEDULER);
+        if let Some(replica) = replica.and_then(|holder| holder.id.parse().ok())
+            && self.spoken_by(replica).is_some_and(|speaker| speaker.certified_at <= until)
+        {
+            return Err(Rejection::ReplicaShows { replica });
+        }
+        let mut held = (*self.revoked.held).clone();
+        let until = held.get(&holder).map_or(until, |before| before.at.max(until));
+        let ends = Timestamp(at.time.0.saturating_add(longest_ms));
+        held.insert(holder.clone(), Revocation { at: until, ends });
+        if self.feature_level >= FeatureLevel::ENDPOINTS_REVOKED {
+            self.make_room(&mut held);
+        }
+        if held.len() > REVOCATIONS_MAX {
+            let rule =
+                format!("at most {REVOCATIONS_MAX} at a time; a new authority ends them all");
+            return Err(invalid(&holder, rule));
+        }
+        self.revoked = Revoked::new(held);
+        Ok(Change::CertificatesRevoked { at: until })
+    }
+
+    /// Those of an endpoint that is gone, all that were issued until now.
+    pub(in crate::fleet) fn revoke_endpoint(&mut self, at: At, name: &str) {
+        let holder = Holder::new(ENDPOINT, name);
+        // A certificate cannot name everything that an endpoint can be called.
+        if self.feature_level < FeatureLevel::ENDPOINTS_REVOKED || !holder.is_well_formed() {
+            return;
+        }
+        let mut held = (*self.revoked.held).clone();
+        let ends = Timestamp(at.time.0.saturating_add(ENDPOINT_CERTIFIED_MS));
+        held.insert(holder, Revocation { at: at.time, ends });
+        self.make_room(&mut held);
+        self.revoked = Revoked::new(held);
+    }
+
+    /// Endpoints come and go, and few names come back: those that went first make way.
+    fn make_room(&self, held: &mut Revocations) {
+        while held.len() > REVOCATIONS_MAX {
+            let gone = held.iter().filter(|(holder, _)| {
+                holder.role == ENDPOINT && !self.names.endpoints.contains_key(&holder.id)
+            });
+            let first = gone.min_by_key(|(_, revocation)| revocation.at);
+            let Some(first) = first.map(|(holder, _)| holder.clone()) else { break };
+            held.remove(&first);
+        }
+    }
+
+    /// What is derived from the entries is as it would be made again, and none should be gone.
+    pub(in crate::fleet) fn check_revocations(&self) -> Result<(), String> {
+        if Revoked::new((*self.revoked.held).clone()) != self.revoked {
+            return Err(format!("revocations contradict themselves: {:?}", self.revoked));
+        }
+        match self.revoked.next_end {
+            Some(end) if end <= self.time => Err("a revocation outlived its time".to_owned()),
+            Some(_) | None => Ok(()),
+        }
+    }
+}
+
+fn invalid(holder: &Holder, rule: String) -> Rejection {
+    Rejection::Invalid { what: "certificate".to_owned(), value: holder.to_string(), rule }
+}

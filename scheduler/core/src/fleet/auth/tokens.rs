@@ -1,0 +1,166 @@
+//! Tokens: made, found by what their holder shows, spent, revoked, and gone once their time is
+//! over.
+//!
+//! Promises: from the command that revokes a token on, no command of its holder is applied; names
+//! are unique in the cell; there are at most [`TOKENS_MAX`]. Does not: see a secret.
+
+use crate::fleet::hash::{self, Sum};
+use crate::fleet::names::{check_name, taken};
+use crate::fleet::{At, Fleet};
+use berth_model::change::{Answer, Change};
+use berth_model::command::{NewToken, Principal};
+use berth_model::rejection::NameKind;
+use berth_model::{Credential, EndpointId, Grant, Rejection, Timestamp, Token, TokenId};
+use imbl::{OrdMap, OrdSet};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+pub(in crate::fleet) const TOKENS_MAX: usize = 10_000;
+
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(in crate::fleet) struct Tokens {
+    held: OrdMap<TokenId, Arc<Token>>,
+    /// Those that end by themselves, the next first.
+    by_end: OrdSet<(Timestamp, TokenId)>,
+    hash: Sum,
+}
+
+impl Tokens {
+    pub fn put(&mut self, token: Token) {
+        self.remove(token.id);
+        self.hash.add(hash::kept(&token));
+        self.by_end.extend(token.expires_at.map(|end| (end, token.id)));
+        self.held.insert(token.id, Arc::new(token));
+    }
+
+    fn remove(&mut self, id: TokenId) -> Option<Arc<Token>> {
+        let token = self.held.remove(&id)?;
+        self.hash.take(hash::kept(token.as_ref()));
+        if let Some(end) = token.expires_at {
+            self.by_end.remove(&(end, id));
+        }
+        Some(token)
+    }
+
+    pub fn expire(&mut self, now: Timestamp) {
+        while let Some((end, id)) = self.by_end.get_min().copied() {
+            if end > now {
+                break;
+            }
+            self.remove(id);
+        }
+    }
+
+    /// Those of an endpoint that is no more.
+    pub fn forget_endpoint(&mut self, endpoint: EndpointId) {
+        let of = self.held.values().filter(|token| token.meta.endpoint == endpoint);
+        let ids: Vec<TokenId> = of.map(|token| token.id).collect();
+        for id in ids {
+            self.remove(id);
+        }
+    }
+
+    pub fn hash(&self) -> Sum {
+        self.hash
+    }
+}
+
+impl Fleet {
+    /// In the order of their ids.
+    pub fn tokens(&self) -> impl Iterator<Item = &Token> {
+        self.tokens.held.values().map(AsRef::as_ref)
+    }
+
+    pub fn token(&self, id: TokenId) -> Option<&Token> {
+        self.tokens.held.get(&id).map(AsRef::as_ref)
+    }
+
+    pub fn token_named(&self, name: &str) -> Option<&Token> {
+        self.tokens().find(|token| token.name == name)
+    }
+
+    /// The token whose secret is shown. `now` is the asked replica's clock: an idle cell has no
+    /// newer stamp than that of its last command.
+    pub fn token_shown(&self, shown: &Credential, now: Timestamp) -> Option<&Token> {
+        self.token(shown.id()).filter(|token| token.admits(shown, now.max(self.time)))
+    }
+
+    /// Who held a token or certificate when they asked, and does not any more, changes nothing.
+    pub(in crate::fleet) fn check_principal(&self, principal: &Principal) -> Result<(), Rejection> {
+        match principal {
+            Principal::Token(id) if self.token(*id).is_none() => Err(Rejection::TokenEnded),
+            Principal::Certificate(shown) if self.revokes(shown) => {
+                Err(Rejection::CertificateRevoked)
+            }
+            Principal::Token(_)
+            | Principal::Scheduler(_)
+            | Principal::Node(_)
+            | Principal::Local
+            | Principal::Certificate(_) => Ok(()),
+        }
+    }
+
+    pub(in crate::fleet) fn create_token(&mut self, at: At, new: NewToken) -> Answer {
+        let NewToken { id, name, endpoint, grant, digest, lifetime_ms } = new;
+        check_name(NameKind::Token, &name)?;
+        if endpoint != EndpointId::SYSTEM && !self.endpoints.contains_key(&endpoint) {
+            return Err(Rejection::NoSuchEndpoint);
+        }
+        if self.token(id).is_some() || self.token_named(&name).is_some() {
+            return Err(taken(NameKind::Token, &name));
+        }
+        if self.tokens.held.len() >= TOKENS_MAX {
+            return Err(invalid(name, format!("at most {TOKENS_MAX} in a cell; revoke some")));
+        }
+        if matches!(grant, Grant::Join { left: 0, .. }) || lifetime_ms == Some(0) {
+            return Err(invalid(name, "good for at least one use and one millisecond".to_owned()));
+        }
+        let expires_at = lifetime_ms.map(|span| Timestamp(at.time.0.saturating_add(span)));
+        let meta = at.meta(endpoint, BTreeMap::new());
+        self.tokens.put(Token { id, name, grant, digest, expires_at, meta });
+        Ok(Change::TokenCreated { token: id })
+    }
+
+    pub(in crate::fleet) fn revoke_token(&mut self, id: TokenId) -> Answer {
+        self.tokens.remove(id).ok_or(Rejection::NoSuchToken(id))?;
+        Ok(Change::TokenRevoked { token: id })
+    }
+
+    pub(in crate::fleet) fn spend_token(&mut self, at: At, id: TokenId) -> Answer {
+        let mut token = self.token(id).ok_or(Rejection::NoSuchToken(id))?.clone();
+        let Grant::Join { left, .. } = &mut token.grant else {
+            return Err(invalid(token.name, "a token to join with".to_owned()));
+        };
+        *left = left.saturating_sub(1);
+        let left = *left;
+        token.meta.modified = at.index;
+        match left {
+            0 => drop(self.tokens.remove(id)),
+            _ => self.tokens.put(token),
+        }
+        Ok(Change::TokenSpent { left })
+    }
+
+    /// The tokens as they are found again from their bytes, and nothing that should be gone.
+    pub(in crate::fleet) fn check_tokens(&self) -> Result<(), String> {
+        let mut fresh = Tokens::default();
+        self.tokens().cloned().for_each(|token| fresh.put(token));
+        if fresh != self.tokens {
+            return Err(format!("tokens are {:?}, should be {fresh:?}", self.tokens));
+        }
+        for token in self.tokens() {
+            let owner = token.meta.endpoint;
+            if owner != EndpointId::SYSTEM && self.endpoint(owner).is_none() {
+                return Err(format!("{} is of an unknown endpoint", token.id));
+            }
+            if token.expires_at.is_some_and(|end| end <= self.time) {
+                return Err(format!("the time of {} is over", token.id));
+            }
+        }
+        Ok(())
+    }
+}
+
+fn invalid(value: String, rule: String) -> Rejection {
+    Rejection::Invalid { what: "token".to_owned(), value, rule }
+}

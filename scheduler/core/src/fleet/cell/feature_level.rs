@@ -1,0 +1,99 @@
+//! The cell's feature level: what may go into the log while replicas of several releases read it.
+//!
+//! Promises: a command of a higher level than every replica has said to read is refused, before it is in
+//! the log, and never meets an older build; the level only rises. Does not: know who is a replica; the leader, which
+//! proposes to raise it, names them all.
+
+use crate::fleet::format::FormatError;
+use crate::fleet::{At, Fleet};
+use berth_model::change::{Answer, Change};
+use berth_model::{FeatureLevel, Rejection};
+
+impl Fleet {
+    pub fn feature_level(&self) -> FeatureLevel {
+        self.feature_level
+    }
+
+    /// Whether this build reads all that the cell's log may hold from now on.
+    pub fn check_readable(&self) -> Result<(), FormatError> {
+        let (found, newest) = (self.feature_level, FeatureLevel::NEWEST);
+        if found <= newest {
+            return Ok(());
+        }
+        Err(FormatError::FeatureLevel { found, newest })
+    }
+
+    /// The level that all of `replicas` read, if it is higher than the cell's.
+    pub fn next_level(&self, replicas: &[u64]) -> Option<FeatureLevel> {
+        let spoken = replicas.iter().map(|replica| Some(self.spoken_by(*replica)?.newest));
+        let lowest = spoken.min().flatten()?;
+        (lowest > self.feature_level).then_some(lowest)
+    }
+
+    /// Whoever proposes asks first: a command that is in the log has to be read by every replica.
+    pub fn check_level(&self, needed: FeatureLevel) -> Result<(), Rejection> {
+        if needed <= self.feature_level {
+            return Ok(());
+        }
+        Err(Rejection::LevelTooLow { needed, level: self.feature_level })
+    }
+
+    pub(in crate::fleet) fn raise_level(
+        &mut self,
+        at: At,
+        to: FeatureLevel,
+        replicas: &[u64],
+    ) -> Answer {
+        if to <= self.feature_level {
+            return Ok(Change::Nothing);
+        }
+        // A replica may have gone back to an older release since the leader looked.
+        if self.next_level(replicas).is_none_or(|highest| highest < to) {
+            return Err(Rejection::LevelTooLow { needed: to, level: self.feature_level });
+        }
+        self.feature_level = to;
+        self.open_missing_incidents(at);
+        Ok(Change::LevelRaised { to })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fleet::testing::{Cell, speaks};
+    use berth_model::CommandBody;
+
+    const NEXT: FeatureLevel = FeatureLevel(FeatureLevel::NEWEST.0 + 1);
+
+    #[test]
+    fn the_level_rises_once_every_replica_reads_the_next_and_never_falls() {
+        let mut cell = Cell::new();
+        let raise = || CommandBody::RaiseLevel { to: NEXT, replicas: vec![1, 2, 3] };
+        cell.apply(speaks(1, NEXT)).unwrap();
+        cell.apply(speaks(2, NEXT)).unwrap();
+        let too_low = Rejection::LevelTooLow { needed: NEXT, level: FeatureLevel::FIRST };
+        assert_eq!(cell.fleet.next_level(&[1, 2, 3]), None, "one has not said anything");
+        cell.apply(speaks(3, FeatureLevel::NEWEST)).unwrap();
+        assert_eq!(cell.apply(raise()), Err(too_low.clone()));
+        assert_eq!(cell.fleet.check_level(NEXT), Err(too_low));
+        cell.apply(speaks(3, NEXT)).unwrap();
+        assert_eq!(cell.fleet.next_level(&[1, 2, 3]), Some(NEXT));
+        assert_eq!(cell.apply(raise()), Ok(Change::LevelRaised { to: NEXT }));
+        assert_eq!(cell.fleet.check_level(NEXT), Ok(()));
+        cell.apply(speaks(3, FeatureLevel::FIRST)).unwrap();
+        assert_eq!((cell.fleet.feature_level(), cell.apply(raise())), (NEXT, Ok(Change::Nothing)));
+    }
+
+    #[test]
+    fn a_build_that_does_not_read_the_cells_level_does_not_start_on_it() {
+        let mut cell = Cell::new();
+        cell.apply(speaks(1, NEXT)).unwrap();
+        cell.apply(CommandBody::RaiseLevel { to: NEXT, replicas: vec![1] }).unwrap();
+        assert!(cell.fleet.check_readable().is_err());
+        let decoded = Fleet::decode(&cell.fleet.encode());
+        assert!(
+            matches!(decoded, Err(FormatError::FeatureLevel { found: NEXT, .. })),
+            "{decoded:?}"
+        );
+    }
+}

@@ -1,0 +1,311 @@
+//! The roll call after a restore: what a backup remembers is older than what runs.
+//!
+//! ```text
+//!  begin_anew ─► every host is awaited ── RollAnswered, GiveUpHost ─► none is ─► all goes on
+//!                    │ a host comes that the backup did not know: it is awaited, too
+//!                    │ VmFound: taken over as it runs, known or not
+//!                    └ nothing is made, started, stopped, removed or placed
+//! ```
+//!
+//! Promises: a run that a node found is never ended because the cell forgot it: it is taken back
+//! with its owner, or as an orphan of the system's endpoint if its own is gone too. Epochs go on
+//! above all that earlier incarnations can have given. What a host that was given up finds later
+//! is taken back in the same way, and so are volumes and networks of such runs. A host that claims a run
+//! which was never ordered gets nothing.
+//! Does not: bring back what did not run; its directories stay on their datastores.
+
+use crate::fleet::indexes::assigned_host;
+use crate::fleet::names::check_name;
+use crate::fleet::volume::mounts::without_volumes;
+use crate::fleet::{At, Fleet};
+use berth_model::change::{Answer, Change};
+use berth_model::container::NetworkMode;
+use berth_model::event::What;
+use berth_model::rejection::NameKind;
+use berth_model::{
+    CommandBody, ContainerId, ContainerSpec, ContainerVm, EndpointId, Epoch, FeatureLevel, FoundVm,
+    HostId, Incarnation, NumaNodes, Rejection, Restarts, Timestamp, VmState,
+};
+use imbl::{OrdMap, OrdSet};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+/// On a container VM whose endpoint the cell does not know any more: that endpoint's id.
+pub const ORPHAN_OF: &str = "berth.orphan-of";
+
+/// Hosts that have yet to say what runs there; never empty.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RollCall {
+    pub since: Timestamp,
+    pub awaited: OrdSet<HostId>,
+}
+
+impl Fleet {
+    /// While there is one, nothing is started, stopped or deleted on any host.
+    pub fn roll_call(&self) -> Option<&RollCall> {
+        self.roll_call.as_ref()
+    }
+
+    /// Makes of a remembered state the first one of a new incarnation, as of `index`.
+    pub fn begin_anew(&mut self, index: u64, incarnation: Incarnation) {
+        self.index = self.index.max(index);
+        self.incarnation = incarnation;
+        // Other replicas than before; each says anew what it is.
+        self.speakers = OrdMap::new();
+        self.give_up_overwriting();
+        self.forget_migrations();
+        let awaited: OrdSet<HostId> = self.hosts.keys().copied().collect();
+        self.roll_call = (!awaited.is_empty()).then_some(RollCall { since: self.time, awaited });
+    }
+
+    /// Whether a command must wait until the roll call is over.
+    pub(in crate::fleet) fn check_roll_call(&self, body: &CommandBody) -> Result<(), Rejection> {
+        let Some(call) = &self.roll_call else { return Ok(()) };
+        match body {
+            CommandBody::CreateContainer(_)
+            | CommandBody::StartContainer { .. }
+            | CommandBody::StopContainer { .. }
+            | CommandBody::RemoveContainer { .. }
+            | CommandBody::PauseContainer { .. }
+            | CommandBody::RenameContainer { .. }
+            | CommandBody::UpdateContainer { .. }
+            | CommandBody::SetUpContainer { .. }
+            | CommandBody::SignalContainer { .. }
+            | CommandBody::VisitContainer { .. }
+            | CommandBody::RestartContainer { .. }
+            | CommandBody::Place { .. }
+            | CommandBody::Reserve(_)
+            | CommandBody::Migrate { .. }
+            | CommandBody::ShutDownHost { .. }
+            | CommandBody::CreateVolume(_)
+            | CommandBody::RemoveVolume { .. }
+            | CommandBody::ResizeVolume { .. }
+            | CommandBody::StartVolumeJob { .. }
+            | CommandBody::ForgetDatastore { .. }
+            | CommandBody::CreateNetwork(_)
+            | CommandBody::RemoveNetwork { .. }
+            | CommandBody::ConnectContainer { .. }
+            | CommandBody::FenceHost { .. }
+            | CommandBody::ConfirmFence { .. }
+            | CommandBody::DeclareDead { .. }
+            | CommandBody::DisconnectContainer { .. } => {
+                let awaited = u32::try_from(call.awaited.len()).unwrap_or(u32::MAX);
+                Err(Rejection::RollCall { awaited })
+            }
+            CommandBody::Bootstrap(_)
+            | CommandBody::FoundCell { .. }
+            | CommandBody::CreateCluster { .. }
+            | CommandBody::CreateEndpoint { .. }
+            | CommandBody::HostSeen { .. }
+            | CommandBody::HostSilent { .. }
+            | CommandBody::SetMaintenance { .. }
+            | CommandBody::DrainHost { .. }
+            | CommandBody::CancelMigration { .. }
+            | CommandBody::RecordImage(_)
+            | CommandBody::Observe { .. }
+            | CommandBody::SetPolicy { .. }
+            | CommandBody::RemoveCluster { .. }
+            | CommandBody::RemoveHost { .. }
+            | CommandBody::ConfigureEndpoint { .. }
+            | CommandBody::SetUpEndpoint { .. }
+            | CommandBody::SetPlacementLabels { .. }
+            | CommandBody::RemoveEndpoint { .. }
+            | CommandBody::CreateRule(_)
+            | CommandBody::ReplaceRule { .. }
+            | CommandBody::RemoveRule { .. }
+            | CommandBody::Release { .. }
+            | CommandBody::Extend { .. }
+            | CommandBody::GiveUpHost { .. }
+            | CommandBody::ReplicaSpeaks { .. }
+            | CommandBody::RaiseLevel { .. }
+            | CommandBody::CreateToken(_)
+            | CommandBody::RevokeToken { .. }
+            | CommandBody::RevokeCertificates { .. }
+            | CommandBody::SpendToken { .. }
+            | CommandBody::ReplicaLeft { .. }
+            | CommandBody::Tell { .. }
+            | CommandBody::TagImage { .. }
+            | CommandBody::RemoveImage(_)
+            | CommandBody::VolumeGone { .. }
+            | CommandBody::SetVolumeStore { .. }
+            | CommandBody::SetDatastoreMaintenance { .. }
+            | CommandBody::TellVolumeJob { .. }
+            | CommandBody::SetVolumeSchedule { .. }
+            | CommandBody::LabelVolume { .. }
+            | CommandBody::SetAvailability { .. }
+            | CommandBody::JudgeHost { .. }
+            | CommandBody::ReleaseBrake { .. }
+            | CommandBody::SetUpCluster { .. } => Ok(()),
+        }
+    }
+
+    pub(in crate::fleet) fn give_up_host(&mut self, at: At, host: HostId) -> Answer {
+        if !self.hosts.contains_key(&host) {
+            return Err(Rejection::NoSuchHost);
+        }
+        let changed = self.roll_answered(at, host);
+        Ok(if changed { Change::HostChanged { host } } else { Change::Nothing })
+    }
+
+    /// A host that the cell does not remember may run what it remembers elsewhere.
+    pub(in crate::fleet) fn await_new_host(&mut self, host: HostId) {
+        if self.feature_level >= FeatureLevel::NEW_HOSTS_AWAITED
+            && let Some(call) = &mut self.roll_call
+        {
+            call.awaited.insert(host);
+        }
+    }
+
+    /// The host has said all, or nothing more is expected of it.
+    pub(in crate::fleet) fn roll_answered(&mut self, at: At, host: HostId) -> bool {
+        let Some(call) = &mut self.roll_call else { return false };
+        if call.awaited.remove(&host).is_none() {
+            return false;
+        }
+        if call.awaited.is_empty() {
+            self.roll_call = None;
+            self.wake_frozen(None);
+            // Every node gets an assignment now, and what waited is planned.
+            let hosts: Vec<HostId> = self.hosts.keys().copied().collect();
+            hosts.into_iter().for_each(|host| self.mark_host(host, at.index));
+            self.note_opportunity(at.index);
+        }
+        true
+    }
+
+    /// Something runs on a host, whether or not the cell remembers it.
+    pub(in crate::fleet) fn vm_found(&mut self, at: At, host: HostId, found: FoundVm) -> bool {
+        let id = found.container;
+        let Some(vm) = self.container(id) else {
+            // What was removed since the restore is to end; what was forgotten is not.
+            let forgotten = found.epoch > Epoch(0)
+                && self.departed(id).is_none()
+                && self.datastore(found.datastore).is_some();
+            if forgotten {
+                self.take_back(at, host, found);
+            }
+            return forgotten;
+        };
+        if matches!(vm.state, VmState::Removing { .. }) || found.epoch < vm.epoch {
+            return false;
+        }
+        let has_moved = self.has_moved(vm, host, &found);
+        if found.epoch == vm.epoch && !has_moved {
+            // It may have come to other networks since the backup.
+            if self.roll_call.is_some() && assigned_host(&vm.state) == Some(host) {
+                self.recall_nics(at, id, &found.run.spec);
+            }
+            let started = found.started_at;
+            return started.is_some_and(|ms| self.vm_started(at, host, id, found.epoch, ms));
+        }
+        // This incarnation remembers every epoch that it gave: the host made this one up.
+        if found.epoch >= self.incarnation.first_epoch() {
+            return false;
+        }
+        if self.datastore(vm.datastore.unwrap_or(found.datastore)).is_none() {
+            return false;
+        }
+        if let Some(held) = self.claimed(vm).map(|held| held.id) {
+            self.end_reservation(at, held, What::Removed);
+        }
+        if has_moved {
+            self.note_moved(at, id, host);
+        }
+        let state = self.state_of(host, &found);
+        let numa = self.bound(host, &found);
+        self.recall_volumes(at, &found.run.spec, found.started_at.is_some());
+        self.recall_nics(at, id, &found.run.spec);
+        // Its delta may have been replaced since the backup.
+        let is_believed = self.feature_level >= FeatureLevel::AVAILABILITY
+            && self.datastore(found.datastore).is_some();
+        self.change_container(at, id, |vm| {
+            vm.state = state;
+            vm.epoch = found.epoch;
+            vm.datastore = vm.datastore.filter(|_| !is_believed).or(Some(found.datastore));
+            vm.last_host = Some(host);
+            vm.numa = numa;
+            vm.reservation = None;
+            vm.displaced = false;
+            vm.comes_back = false;
+        });
+        true
+    }
+
+    /// Makes the record again of a container VM that was made after the backup.
+    fn take_back(&mut self, at: At, host: HostId, found: FoundVm) {
+        let state = self.state_of(host, &found);
+        let numa = self.bound(host, &found);
+        self.recall_volumes(at, &found.run.spec, found.started_at.is_some());
+        let FoundVm { container: id, epoch, datastore, run, .. } = found;
+        let owner = run.endpoint;
+        let known = owner == EndpointId::SYSTEM || self.endpoints.contains_key(&owner);
+        let (endpoint, labels) = if known {
+            (owner, BTreeMap::new())
+        } else {
+            let mut labels = run.spec.labels.clone();
+            labels.insert(ORPHAN_OF.to_owned(), owner.to_string());
+            (EndpointId::SYSTEM, labels)
+        };
+        let mut spec = without_volumes(&run.spec);
+        if let Some(told) = run.spec.network.attachments() {
+            let kept = self.recall_attachments(at, id, endpoint, told);
+            let network = NetworkMode::Attached(Box::new(kept));
+            spec = Arc::new(ContainerSpec { network, ..ContainerSpec::clone(&spec) });
+        }
+        let name = self.free_name_like(endpoint, run.name, id);
+        self.names.containers.insert((endpoint, name.clone()), id);
+        let vm = ContainerVm {
+            id,
+            name,
+            spec,
+            state,
+            epoch,
+            datastore: Some(datastore),
+            last_host: Some(host),
+            numa,
+            reservation: None,
+            displaced: false,
+            paused: None,
+            restarts: Restarts::default(),
+            visited: false,
+            health: None,
+            comes_back: false,
+            ended_before: None,
+            failed_on: Box::default(),
+            meta: at.meta(endpoint, labels),
+        };
+        self.add_container(at, vm);
+    }
+
+    /// Charged in full, whatever the host has: it runs there.
+    fn state_of(&self, host: HostId, found: &FoundVm) -> VmState {
+        let overhead = self.host(host).map(|host| host.facts.vm_overhead).unwrap_or_default();
+        let charge = found.run.spec.demand.charge(overhead);
+        match found.started_at {
+            Some(started_at) => VmState::Running { host, charge, started_at, stop: None },
+            None => VmState::Starting { host, charge, stop: None },
+        }
+    }
+
+    fn bound(&self, host: HostId, found: &FoundVm) -> NumaNodes {
+        if found.run.spec.demand.numa.is_none() {
+            return NumaNodes::NONE;
+        }
+        let nodes = self.host(host).map_or(&[][..], |host| &host.facts.supply.numa[..]);
+        let is_bound = |position: &usize| found.run.numa.contains(&nodes[*position].id);
+        let positions = 0..nodes.len().min(NumaNodes::MAX);
+        NumaNodes::of(&positions.filter(is_bound).collect::<Vec<usize>>())
+    }
+
+    /// The name that it had, or one like it if that was given to another since.
+    fn free_name_like(&self, endpoint: EndpointId, name: String, id: ContainerId) -> String {
+        let fits = check_name(NameKind::Container, &name).is_ok();
+        if fits && !self.names.containers.contains_key(&(endpoint, name.clone())) {
+            return name;
+        }
+        format!("found-{id}")
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,321 @@
+//! What a restored cell makes of what its hosts say.
+
+use super::*;
+use crate::fleet::testing::*;
+use berth_model::VolumeState;
+use berth_model::command::{Decision, NewNetwork, NewVolume};
+use berth_model::network::DEFAULT_NETWORK;
+use berth_model::report::Fact;
+
+const AGAIN: Incarnation = Incarnation(1_700_000_000);
+
+/// As its backup remembers it.
+fn restored(mut cell: Cell) -> Cell {
+    let mut fleet = Fleet::decode(&cell.fleet.encode()).unwrap();
+    fleet.begin_anew(fleet.index() + 1, AGAIN);
+    cell.index = fleet.index();
+    // What a replica starts from.
+    cell.fleet = Fleet::decode(&fleet.encode()).unwrap();
+    assert_eq!(cell.fleet.state_hash(), fleet.state_hash());
+    cell
+}
+
+fn found(n: u8, epoch: u64, endpoint: EndpointId) -> Fact {
+    let run = berth_model::RunOrder {
+        name: format!("c{n}"),
+        spec: spec(demand()).into(),
+        image_datastore: store_id(100),
+        cpu_model: "Nehalem".into(),
+        numa: Vec::new(),
+        endpoint,
+        ran: false,
+    };
+    let started_at = Some(Timestamp(5));
+    let (container, epoch) = (vm_id(n), Epoch(epoch));
+    Fact::VmFound(Box::new(FoundVm { container, epoch, datastore: store_id(100), started_at, run }))
+}
+
+fn awaited(cell: &Cell) -> Vec<HostId> {
+    cell.fleet.roll_call().map_or_else(Vec::new, |call| call.awaited.iter().copied().collect())
+}
+
+#[test]
+fn nothing_is_touched_until_each_host_has_answered_or_was_given_up() {
+    let mut cell = Cell::shared(3);
+    cell.run(1, 1);
+    cell.create(2, 100, demand());
+    let mut cell = restored(cell);
+    assert_eq!(awaited(&cell), [host_id(1), host_id(2), host_id(3)]);
+    for body in [
+        CommandBody::StartContainer { id: vm_id(2) },
+        CommandBody::StopContainer { id: vm_id(1), order: None },
+        CommandBody::RemoveContainer { id: vm_id(1), force: true },
+        new_container(3, spec(demand())),
+    ] {
+        assert_eq!(cell.apply(body), Err(Rejection::RollCall { awaited: 3 }));
+    }
+    cell.observe(1, Fact::RollAnswered);
+    assert_eq!(cell.observe(1, Fact::RollAnswered), Change::Nothing, "once is enough");
+    cell.apply(CommandBody::GiveUpHost { host: host_id(3) }).unwrap();
+    assert_eq!(awaited(&cell), [host_id(2)]);
+    let before = cell.index;
+    cell.observe(2, Fact::RollAnswered);
+    assert_eq!(cell.fleet.roll_call(), None);
+    assert_eq!(cell.fleet.hosts_changed_since(before).count(), 3, "each gets an assignment");
+    cell.apply(CommandBody::StartContainer { id: vm_id(2) }).unwrap();
+}
+
+/// Its replicas lost their disks, and what they found has the same id.
+#[test]
+fn a_cell_that_is_founded_anew_takes_back_what_its_hosts_run() {
+    let mut cell = Cell::empty();
+    assert_eq!(cell.apply(found_cell()), Ok(Change::Bootstrapped));
+    let incarnation = cell.fleet.incarnation();
+    assert!(incarnation > Incarnation(0), "hosts can tell it from the one before");
+    assert_eq!(cell.fleet.feature_level(), FeatureLevel::NEWEST);
+    assert_eq!(cell.apply(found_cell()), Ok(Change::Nothing));
+    assert_eq!(cell.fleet.incarnation(), incarnation);
+    cell.host(1, facts(1, "main", &[100]));
+    let before = EndpointId::from_bytes([77; 16]);
+    cell.observe(1, found(1, 7, before));
+    cell.observe(1, Fact::RollAnswered);
+    let vm = cell.fleet.container(vm_id(1)).unwrap();
+    assert_eq!((vm.state.name(), vm.epoch), ("running", Epoch(7)));
+    assert_eq!(vm.meta.labels.get(ORPHAN_OF), Some(&before.to_string()));
+    let assignment = crate::assignment::assignment_for(&cell.fleet, host_id(1));
+    assert!(assignment.vms.contains_key(&vm_id(1)), "nothing ends it");
+    assert!(cell.run(2, 1) >= incarnation.first_epoch());
+}
+
+/// It may run what the backup remembers on another.
+#[test]
+fn a_host_that_joined_after_the_backup_is_awaited_too() {
+    let mut cell = Cell::shared(1);
+    cell.raise_level(FeatureLevel::NEWEST);
+    cell.run(1, 1);
+    let mut cell = restored(cell);
+    let facts = Box::new(facts(2, "main", &[100]));
+    cell.apply(CommandBody::HostSeen { host: host_id(2), facts }).unwrap();
+    cell.observe(1, Fact::RollAnswered);
+    assert_eq!(awaited(&cell), [host_id(2)]);
+    cell.observe(2, found(1, 2, ENDPOINT));
+    cell.observe(2, Fact::RollAnswered);
+    assert_eq!(cell.fleet.roll_call(), None);
+    assert_eq!(cell.fleet.container(vm_id(1)).unwrap().last_host, Some(host_id(2)));
+}
+
+#[test]
+fn a_host_that_is_removed_is_not_waited_for() {
+    let mut cell = restored(Cell::shared(1));
+    cell.apply(CommandBody::HostSilent { host: host_id(1) }).unwrap();
+    cell.apply(CommandBody::RemoveHost { host: host_id(1) }).unwrap();
+    assert_eq!(cell.fleet.roll_call(), None);
+}
+
+#[test]
+fn what_was_started_or_moved_after_the_backup_is_followed_to_where_it_runs() {
+    let mut cell = Cell::shared(2);
+    cell.run(1, 1);
+    cell.create(2, 100, demand());
+    let mut cell = restored(cell);
+    cell.observe(2, found(1, 2, ENDPOINT));
+    cell.observe(2, found(2, 1, ENDPOINT));
+    for n in [1, 2] {
+        let vm = cell.fleet.container(vm_id(n)).unwrap();
+        assert!(matches!(vm.state, VmState::Running { host, .. } if host == host_id(2)), "{vm:?}");
+    }
+    let placed = |n| cell.fleet.load_of_host(cell.fleet.host(host_id(n)).unwrap()).placed;
+    assert_eq!((placed(1), placed(2)), (0, 2));
+    assert_eq!(cell.observe(1, found(1, 1, ENDPOINT)), Change::Nothing, "a run of the past");
+    cell.fleet.check_invariants().unwrap();
+}
+
+#[test]
+fn a_host_cannot_claim_what_runs_elsewhere_under_an_epoch_that_nobody_gave() {
+    let mut cell = Cell::shared(2);
+    let epoch = cell.run(1, 1);
+    assert_eq!(cell.observe(2, found(1, epoch.0 + 1, ENDPOINT)), Change::Nothing);
+    let mut cell = restored(cell);
+    assert_eq!(cell.observe(2, found(1, AGAIN.first_epoch().0, ENDPOINT)), Change::Nothing);
+    let vm = cell.fleet.container(vm_id(1)).unwrap();
+    assert!(matches!(vm.state, VmState::Running { host, .. } if host == host_id(1)), "{vm:?}");
+}
+
+#[test]
+fn what_the_cell_forgot_comes_back_to_its_owner_or_is_an_orphan() {
+    let mut cell = Cell::shared(1);
+    cell.create(1, 100, demand());
+    let mut cell = restored(cell);
+    let nobody = EndpointId::from_bytes([99; 16]);
+    cell.observe(1, found(7, 3, ENDPOINT));
+    cell.observe(1, found(8, 1, nobody));
+    // Its name was given to another after the backup had been taken.
+    let Fact::VmFound(mut namesake) = found(9, 1, ENDPOINT) else { panic!("a run") };
+    namesake.run.name = cell.fleet.container(vm_id(1)).unwrap().name.clone();
+    cell.observe(1, Fact::VmFound(namesake));
+    let vm = |n| cell.fleet.container(vm_id(n)).unwrap();
+    assert_eq!((vm(7).endpoint(), vm(7).name.as_str()), (ENDPOINT, "c7"));
+    assert_eq!(vm(8).endpoint(), EndpointId::SYSTEM);
+    assert_eq!(vm(8).labels().get(ORPHAN_OF), Some(&nobody.to_string()));
+    assert_eq!(vm(9).name, format!("found-{}", vm_id(9)));
+    cell.fleet.check_invariants().unwrap();
+    let wanted = crate::assignment::assignment_for(&cell.fleet, host_id(1));
+    assert_eq!(wanted.vms.len(), 3, "all of them go on running");
+}
+
+/// What the host of the seventh container VM tells a cell that does not know it.
+fn seven(cell: &Cell, epoch: Epoch) -> Fact {
+    let vm = cell.fleet.container(vm_id(7)).unwrap();
+    let run = crate::assignment::run_order(&cell.fleet, host_id(1), vm).unwrap();
+    let (container, datastore, started_at) = (vm_id(7), store_id(100), Some(Timestamp(5)));
+    Fact::VmFound(Box::new(FoundVm { container, epoch, datastore, started_at, run }))
+}
+
+#[test]
+fn a_volume_whose_removal_was_taken_back_after_the_backup_is_kept() {
+    let mut cell = Cell::with_volumes(1);
+    cell.create_volume(new_volume(7, 100)).unwrap();
+    cell.create_spec(6, 100, mounting(&[(7, true)]));
+    let epoch = cell.run(6, 1);
+    cell.exited(6, 1, epoch, 0);
+    cell.apply(CommandBody::RemoveContainer { id: vm_id(6), force: false }).unwrap();
+    cell.discarded(6, 1);
+    let remove = |keep| CommandBody::RemoveVolume { id: volume_id(7), keep };
+    cell.apply(remove(false)).unwrap();
+    let (fleet, index, time) = (cell.fleet.clone(), cell.index, cell.time);
+    let backup = Cell { fleet, index, time, log: Vec::new() };
+
+    cell.apply(remove(true)).unwrap();
+    let adopted = NewVolume { epoch: Some(Epoch(1)), ..new_volume(7, 100) };
+    cell.create_volume(adopted).unwrap();
+    cell.create_spec(7, 100, mounting(&[(7, true)]));
+    let epoch = cell.run(7, 1);
+    let found = seven(&cell, epoch);
+
+    let mut cell = restored(backup);
+    assert_eq!(cell.fleet.volume(volume_id(7)).unwrap().state, VolumeState::Removing);
+    cell.observe(1, found);
+    assert_eq!(cell.fleet.volume(volume_id(7)).unwrap().state, VolumeState::Ready);
+}
+
+/// Made after the backup, as was the container.
+#[test]
+fn volumes_of_a_run_that_was_forgotten_come_back_with_it() {
+    let mut cell = Cell::with_volumes(1);
+    let (fleet, index, time) = (cell.fleet.clone(), cell.index, cell.time);
+    let mut backup = Cell { fleet, index, time, log: Vec::new() };
+    let namesake = NewVolume { name: "data-7".to_owned(), ..new_volume(8, 100) };
+    backup.create_volume(namesake).unwrap();
+    cell.create_volume(new_volume(7, 100)).unwrap();
+    cell.create_spec(7, 100, mounting(&[(7, true)]));
+    let epoch = cell.run(7, 1);
+    let found = seven(&cell, epoch);
+
+    let mut cell = restored(backup);
+    cell.observe(1, found);
+    cell.observe(1, Fact::RollAnswered);
+    let volume = cell.fleet.volume(volume_id(7)).unwrap();
+    assert_eq!((volume.state, volume.epoch), (VolumeState::Ready, Epoch(1)));
+    assert_eq!(volume.name, format!("found-{}", volume_id(7)));
+    let spec = &cell.fleet.container(vm_id(7)).unwrap().spec;
+    assert_eq!(spec.volumes, mounting(&[(7, true)]).volumes, "as its client named them");
+
+    // What was written since the backup is deleted too.
+    cell.apply(CommandBody::RemoveContainer { id: vm_id(7), force: true }).unwrap();
+    cell.exited(7, 1, epoch, 137);
+    cell.apply(CommandBody::RemoveVolume { id: volume_id(7), keep: false }).unwrap();
+    assert_eq!(cell.fleet.volume(volume_id(7)).unwrap().epoch, AGAIN.first_epoch());
+    // One that the backup holds as never started may have been since.
+    cell.apply(CommandBody::RemoveVolume { id: volume_id(8), keep: false }).unwrap();
+    assert_eq!(cell.fleet.volume(volume_id(8)).unwrap().state, VolumeState::Removing);
+}
+
+/// Of two with one address or port, the one that the cell remembers keeps it.
+#[test]
+fn networks_of_a_run_that_was_forgotten_come_back_with_it() {
+    let mut cell = Cell::with_networks(1);
+    let (fleet, index, time) = (cell.fleet.clone(), cell.index, cell.time);
+    let mut backup = Cell { fleet, index, time, log: Vec::new() };
+    backup.create_spec(8, 100, attached(vec![nic(1)], vec![port(80, 80)]));
+    backup.run(8, 1);
+    cell.create_network(new_network(3)).unwrap();
+    cell.create_spec(7, 100, attached(vec![nic(1), nic(3)], vec![port(80, 81)]));
+    let epoch = cell.run(7, 1);
+    let found = seven(&cell, epoch);
+
+    let mut cell = restored(backup);
+    cell.observe(1, found);
+    assert_eq!(cell.fleet.network(network_id(3)).unwrap().name, "net-3");
+    let kept = cell.attachments(7);
+    let addresses: Vec<String> = kept.nics.iter().map(|nic| nic.address.to_string()).collect();
+    assert_eq!((addresses, kept.ports[0].taken), (vec!["10.1.0.3".into(), "10.3.0.2".into()], 81));
+}
+
+/// Else container VMs of the system's endpoint would look for their own and find that.
+#[test]
+fn the_default_network_of_an_orphan_is_not_that_of_the_system() {
+    let mut cell = Cell::with_networks(1);
+    let (fleet, index, time) = (cell.fleet.clone(), cell.index, cell.time);
+    let backup = Cell { fleet, index, time, log: Vec::new() };
+    let name = DEFAULT_NETWORK.to_owned();
+    cell.create_network(NewNetwork { name, ..new_network(3) }).unwrap();
+    cell.create_spec(7, 100, attached(vec![nic(3)], Vec::new()));
+    let epoch = cell.run(7, 1);
+    let Fact::VmFound(mut orphan) = seven(&cell, epoch) else { panic!("a run") };
+    orphan.run.endpoint = EndpointId::from_bytes([99; 16]);
+
+    let mut cell = restored(backup);
+    cell.observe(1, Fact::VmFound(orphan));
+    let network = cell.fleet.network(network_id(3)).unwrap();
+    assert_eq!((network.meta.endpoint, network.is_default()), (EndpointId::SYSTEM, false));
+    assert_eq!(cell.attachments(7).nics.len(), 1);
+}
+
+/// The cell remembers the run, and not that it came to another network since.
+#[test]
+fn what_runs_stays_on_networks_that_it_came_to_after_the_backup() {
+    let mut cell = Cell::with_networks(1);
+    cell.create_spec(7, 100, attached(vec![nic(1)], Vec::new()));
+    let epoch = cell.run(7, 1);
+    let (fleet, index, time) = (cell.fleet.clone(), cell.index, cell.time);
+    let backup = Cell { fleet, index, time, log: Vec::new() };
+    let nic = Box::new(nic(2));
+    cell.apply(CommandBody::ConnectContainer { id: vm_id(7), nic }).unwrap();
+    let found = seven(&cell, epoch);
+    let mut cell = restored(backup);
+    cell.observe(1, found);
+    assert_eq!(cell.attachments(7).nics.len(), 2);
+}
+
+#[test]
+fn epochs_go_on_above_those_that_were_forgotten() {
+    let mut cell = Cell::shared(1);
+    let epoch = cell.run(1, 1);
+    cell.exited(1, 1, epoch, 0);
+    let mut cell = restored(cell);
+    cell.observe(1, Fact::RollAnswered);
+    cell.apply(CommandBody::StartContainer { id: vm_id(1) }).unwrap();
+    let host = host_id(1);
+    let next = Decision::Host { host, epoch: epoch.next() };
+    assert!(matches!(cell.place(1, next), Err(Rejection::StaleEpoch { .. })));
+    let first = AGAIN.first_epoch();
+    cell.place(1, Decision::Host { host, epoch: first }).unwrap();
+    assert_eq!(cell.fleet.container(vm_id(1)).unwrap().epoch, first);
+}
+
+#[test]
+fn a_run_of_an_earlier_incarnation_is_never_started_a_second_time() {
+    let mut cell = Cell::shared(1);
+    cell.run(1, 1);
+    let ran = |cell: &Cell| {
+        let assignment = crate::assignment::assignment_for(&cell.fleet, host_id(1));
+        let berth_model::Want::Run(run) = &assignment.vms[&vm_id(1)].want else {
+            panic!("it runs")
+        };
+        run.ran
+    };
+    assert!(!ran(&cell));
+    let mut cell = restored(cell);
+    cell.observe(1, Fact::RollAnswered);
+    assert!(ran(&cell));
+}

@@ -1,0 +1,116 @@
+//! The brake: where many hosts fall silent at once, the fault is more likely the network's or the schedulers' own,
+//! and to start all that they run a second time would make it worse.
+//!
+//! Promises: it holds from the command that makes them too many, which is seconds before any of them can be found
+//! dead; one host alone never sets it off. It lets go when no more are silent than would set it off, or when an
+//! operator says so.
+
+use super::put;
+use crate::fleet::{At, Fleet};
+use berth_model::availability::{Finding, Incident};
+use berth_model::change::{Answer, Change};
+use berth_model::event::{Subject, What};
+use berth_model::{ClusterId, Rejection, Timestamp};
+use std::collections::BTreeMap;
+
+/// Silences that begin within so long count together.
+const WINDOW_MS: u64 = 60_000;
+
+impl Fleet {
+    pub fn is_braked(&self, cluster: ClusterId) -> bool {
+        self.braked_since(cluster).is_some()
+    }
+
+    pub fn braked_since(&self, cluster: ClusterId) -> Option<Timestamp> {
+        self.availability.kept.brakes.get(&cluster).copied()
+    }
+
+    pub fn brakes(&self) -> usize {
+        self.availability.kept.brakes.len()
+    }
+
+    pub(in crate::fleet) fn release_brake(&mut self, at: At, cluster: ClusterId) -> Answer {
+        if self.cluster(cluster).is_none() {
+            return Err(Rejection::NoSuchCluster(cluster.to_string()));
+        }
+        let released = self.set_brake(at, cluster, false);
+        Ok(if released { Change::PolicySet { cluster } } else { Change::Nothing })
+    }
+
+    /// A host of this cluster has just fallen silent.
+    pub(super) fn consider_braking(&mut self, at: At, cluster: ClusterId) {
+        if self.brakes() == self.clusters.len() {
+            return;
+        }
+        let recent = self.incidents().rev().take_while(|one| one.began.0 + WINDOW_MS >= at.time.0);
+        let lost = recent.filter(|one| self.is_lost(one));
+        let (in_cluster, in_cell) =
+            lost.fold((0, 0), |(own, all), one| (own + u32::from(one.cluster == cluster), all + 1));
+        if self.is_too_many_for_cell(in_cell) {
+            let clusters: Vec<ClusterId> = self.clusters.keys().copied().collect();
+            for cluster in clusters {
+                self.set_brake(at, cluster, true);
+            }
+        } else if self.is_too_many_for(cluster, in_cluster) {
+            self.set_brake(at, cluster, true);
+        }
+    }
+
+    /// A host is silent no more.
+    pub(super) fn consider_releasing(&mut self, at: At) {
+        if self.brakes() == 0 {
+            return;
+        }
+        let (mut in_cell, mut in_clusters) = (0, BTreeMap::<ClusterId, u32>::new());
+        for incident in self.silences().filter(|one| self.is_lost(one)) {
+            in_cell += 1;
+            if self.is_too_many_for_cell(in_cell) {
+                return;
+            }
+            *in_clusters.entry(incident.cluster).or_default() += 1;
+        }
+        let braked: Vec<ClusterId> = self.availability.kept.brakes.keys().copied().collect();
+        for cluster in braked {
+            if !self.is_too_many_for(cluster, in_clusters.get(&cluster).copied().unwrap_or(0)) {
+                self.set_brake(at, cluster, false);
+            }
+        }
+    }
+
+    /// Hosts in maintenance are switched off on purpose.
+    fn is_lost(&self, incident: &Incident) -> bool {
+        let is_silent = incident.ended.is_none() && incident.finding != Finding::DatastoreLost;
+        is_silent && self.host(incident.host).is_some_and(|host| !host.maintenance)
+    }
+
+    fn is_too_many_for(&self, cluster: ClusterId, lost: u32) -> bool {
+        let hosts = self.load_of_cluster(cluster).hosts + self.silent_in(cluster);
+        lost > (hosts / 2).max(1) || is_over_a_fifth(lost, hosts)
+    }
+
+    fn is_too_many_for_cell(&self, lost: u32) -> bool {
+        is_over_a_fifth(lost, u32::try_from(self.hosts.len()).unwrap_or(u32::MAX))
+    }
+
+    fn silent_in(&self, cluster: ClusterId) -> u32 {
+        self.availability.derived.silent_in.get(&cluster).copied().unwrap_or(0)
+    }
+
+    /// Whether it was otherwise.
+    fn set_brake(&mut self, at: At, cluster: ClusterId, on: bool) -> bool {
+        if self.is_braked(cluster) == on {
+            return false;
+        }
+        let availability = &mut self.availability;
+        let since = on.then_some(at.time);
+        put(&mut availability.kept.brakes, &mut availability.derived.hash, cluster, since);
+        availability.changed = at.index;
+        let what = if on { What::BrakeEngaged } else { What::BrakeReleased };
+        self.tell_all(at, Subject::Cluster(cluster), what);
+        true
+    }
+}
+
+fn is_over_a_fifth(lost: u32, hosts: u32) -> bool {
+    lost > (hosts / 5).max(5)
+}

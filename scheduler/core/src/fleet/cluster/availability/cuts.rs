@@ -1,0 +1,95 @@
+//! Cuts: a host keeps its session, and has lost a datastore on which disks of its runs lie.
+//!
+//! ```text
+//!  HostSeen ─► incident ── JudgeHost: others saw its lease there end ── FenceHost ── ConfirmFence ─► …
+//! ```
+//! The host's word opens the incident, and moves nothing. What does is the end of its lease on that datastore: a
+//! witness can only say so after it has itself read there for a whole lease, so nothing moves while all have lost
+//! the datastore, nor because it comes back to one host a little later than to the others.
+//!
+//! Promises: a host has the incident of a cut or that of a silence, never both; a cut lasts while a run on the
+//! host lacks a disk. Does not: count towards the brake; the host is heard, and others vouch for the datastore.
+
+use super::incidents::note;
+use crate::fleet::volume::mounts::datastores_of_vm;
+use crate::fleet::{At, Fleet};
+use berth_model::availability::{FENCES_LABEL, Finding, Incident, Milestone};
+use berth_model::event::{Subject, What};
+use berth_model::{ContainerVm, DatastoreId, HostId};
+
+#[cfg(test)]
+mod tests;
+
+impl Fleet {
+    /// The incident of a connected host whose runs lack a datastore.
+    pub fn cut_of(&self, host: HostId) -> Option<&Incident> {
+        self.incident(*self.availability.derived.cut.get(&host)?)
+    }
+
+    pub fn cuts(&self) -> impl Iterator<Item = &Incident> {
+        self.availability.derived.cut.values().filter_map(|number| self.incident(*number))
+    }
+
+    /// Those that its node is to use, and does not reach. One that was taken out of its configuration is not
+    /// among them: its keeper would not heed a lease there.
+    pub fn lost_by(&self, host: HostId) -> Vec<DatastoreId> {
+        let Some(facts) = self.host(host).map(|host| &host.facts) else { return Vec::new() };
+        let named = |(name, _): (&str, _)| self.names.datastores.get(name).copied();
+        let troubled = facts.datastore_troubles().filter_map(named);
+        troubled.filter(|id| !facts.datastores.contains_key(id)).collect()
+    }
+
+    /// Datastores of its disks that `host` has lost.
+    pub(super) fn lacks(&self, host: HostId, vm: &ContainerVm) -> Vec<DatastoreId> {
+        let (mut lost, needed) = (self.lost_by(host), datastores_of_vm(vm));
+        lost.retain(|id| needed.contains(id));
+        lost
+    }
+
+    /// A connected host has said what it reaches.
+    pub(in crate::fleet) fn note_cut(&mut self, at: At, host: HostId) {
+        if !self.host(host).is_some_and(|host| host.facts.labels.contains_key(FENCES_LABEL)) {
+            return;
+        }
+        let missed: Vec<DatastoreId> = self.missed_on(host).collect();
+        if !missed.is_empty()
+            && self.cut_of(host).is_none()
+            && self.begin_incident(at, host, Finding::DatastoreLost, Vec::new()).is_some()
+        {
+            self.tell_all(at, Subject::Host(host), What::HostFound(Finding::DatastoreLost));
+        }
+        let Some(incident) = self.cut_of(host) else { return };
+        let is_news = |lost: &Milestone| incident.timeline.iter().all(|(_, what)| what != lost);
+        let news: Vec<Milestone> =
+            missed.into_iter().map(Milestone::DatastoreLost).filter(is_news).collect();
+        let number = incident.number;
+        for lost in news {
+            self.change_incident(at, number, |incident| note(incident, at.time, lost));
+        }
+    }
+
+    /// After each command: the datastore may be back, or the last run that needed it gone.
+    pub(super) fn clear_cuts(&mut self, at: At) {
+        let hosts = self.availability.derived.cut.keys().copied();
+        let clear: Vec<HostId> =
+            hosts.filter(|host| self.missed_on(*host).next().is_none()).collect();
+        clear.into_iter().for_each(|host| self.end_cut(at, host, Milestone::Cleared));
+    }
+
+    /// What was fenced there ends all the same.
+    pub(super) fn end_cut(&mut self, at: At, host: HostId, how: Milestone) {
+        let Some(number) = self.cut_of(host).map(|incident| incident.number) else { return };
+        self.change_incident(at, number, |incident| {
+            incident.ended = Some(at.time);
+            note(incident, at.time, how);
+        });
+    }
+
+    /// Datastores that the host has lost, and that a run there has a disk on.
+    fn missed_on(&self, host: HostId) -> impl Iterator<Item = DatastoreId> {
+        let is_missed = move |id: &DatastoreId| {
+            self.placed_on(host).any(|vm| datastores_of_vm(vm).contains(id))
+        };
+        self.lost_by(host).into_iter().filter(is_missed)
+    }
+}

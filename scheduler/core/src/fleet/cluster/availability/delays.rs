@@ -1,0 +1,50 @@
+//! Delays in `berth.ha.after` that are not plain seconds, which older replicas and nodes cannot read.
+
+use crate::fleet::Fleet;
+use berth_model::availability::Care;
+use berth_model::container::device::DEVICES_LABEL;
+use berth_model::volume::KNOWN;
+use berth_model::{ContainerSpec, FeatureLevel, Rejection};
+
+impl Fleet {
+    /// An older keeper would ignore all `berth.ha` labels of such a container, so it is kept off those hosts.
+    pub(in crate::fleet) fn ask_for_delay_units(
+        &self,
+        spec: &mut ContainerSpec,
+    ) -> Result<(), Rejection> {
+        if self.feature_level < FeatureLevel::AVAILABILITY || !Care::has_delay_in_other_units(spec)
+        {
+            return Ok(());
+        }
+        if self.feature_level < FeatureLevel::HOST_RESTARTS {
+            return Err(Rejection::Invalid {
+                what: "value of the label berth.ha.after".to_owned(),
+                value: spec.labels.get("berth.ha.after").cloned().unwrap_or_default(),
+                rule: "in seconds, such as db:90s, until all schedulers are upgraded".to_owned(),
+            });
+        }
+        spec.demand.host_labels.insert(DEVICES_LABEL.to_owned(), KNOWN.to_owned());
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fleet::testing::*;
+
+    #[test]
+    fn a_delay_in_minutes_needs_upgraded_schedulers_and_hosts() {
+        let mut cell = Cell::guarded(1);
+        cell.run(1, 1);
+        let check = |cell: &Cell, after: &str| {
+            let mut spec = ContainerSpec::clone(&cell.fleet.container(vm_id(1)).unwrap().spec);
+            spec.labels.insert("berth.ha.after".to_owned(), after.to_owned());
+            cell.fleet.ask_for_delay_units(&mut spec).ok()?;
+            Some(spec.demand.host_labels.contains_key(DEVICES_LABEL))
+        };
+        assert_eq!([check(&cell, "a,b:healthy,c:60s"), check(&cell, "c:1m")], [Some(false), None]);
+        cell.raise_level(FeatureLevel::HOST_RESTARTS);
+        assert_eq!([check(&cell, "c:60s"), check(&cell, "c:1m")], [Some(false), Some(true)]);
+    }
+}

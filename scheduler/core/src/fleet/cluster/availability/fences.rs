@@ -1,0 +1,329 @@
+//! Fences: runs on a host that is silent, or has lost their datastore, are ordered to end, and are taken to have once
+//! there is a proof. And leftovers: deltas that were replaced or copied, until a host has deleted them.
+
+use super::incidents::note;
+use super::put;
+use super::recovery::PATIENCE_MS;
+use super::rescue::wants_to_run;
+use crate::fleet::admit::invalid;
+use crate::fleet::indexes::assigned_host;
+use crate::fleet::volume::mounts::datastores_of_vm;
+use crate::fleet::{At, Fleet};
+use berth_model::availability::witness::{Fence, FencedRun};
+use berth_model::availability::{
+    Care, Casualty, Fate, FenceNumber, Finding, Incident, Milestone, Promise, Proof,
+};
+use berth_model::change::{Answer, Change};
+use berth_model::container::StopOrder;
+use berth_model::event::{Subject, What};
+use berth_model::{ContainerId, ContainerVm, DatastoreId, Epoch, Exit, HostId, Timestamp, VmState};
+
+/// The code of a run whose machine ended without telling.
+const UNTOLD: i32 = 255;
+const SIGKILL: u8 = 9;
+
+impl Fleet {
+    /// The runs that `FenceHost` would add to the incident's fence, each with its grace in seconds.
+    pub fn to_fence<'a>(
+        &'a self,
+        incident: &'a Incident,
+    ) -> impl Iterator<Item = (&'a ContainerVm, u32)> {
+        let cluster = incident.cluster;
+        let may = incident.off == Some(Proof::Operator)
+            || self.availability_policy(cluster).armed && !self.is_braked(cluster);
+        let may = may && self.roll_call.is_none();
+        let runs = may.then(|| self.placed_on(incident.host)).into_iter().flatten();
+        runs.filter(|vm| !incident.casualties.contains_key(&vm.id))
+            .filter_map(|vm| Some((vm, self.rescue(incident, vm).ok()?)))
+    }
+
+    /// What witnesses are to write, while any run is left that may go on.
+    pub fn fence_of(&self, incident: &Incident) -> Option<Fence> {
+        let fenced = incident.casualties.iter().filter(|(_, one)| one.fate == Fate::Fenced);
+        let runs = fenced.map(|(container, one)| FencedRun {
+            container: *container,
+            epoch: one.epoch,
+            grace_seconds: one.grace_seconds,
+        });
+        let runs: Vec<FencedRun> = runs.collect();
+        incident.fence.filter(|_| !runs.is_empty()).map(|number| Fence { number, runs })
+    }
+
+    /// The fenced runs for which this proof is enough.
+    pub fn proved_by<'a>(
+        &'a self,
+        incident: &'a Incident,
+        proof: Proof,
+    ) -> impl Iterator<Item = &'a ContainerVm> {
+        let fenced = incident.casualties.iter().filter(|(_, one)| one.fate == Fate::Fenced);
+        let runs = fenced.filter_map(|(id, one)| {
+            self.container(*id).filter(|vm| vm.epoch == one.epoch && vm.state.charged().is_some())
+        });
+        runs.filter(move |vm| match proof {
+            Proof::Obeyed | Proof::Command | Proof::Operator => true,
+            Proof::LeaseEnded(datastore) if datastores_of_vm(vm).contains(&datastore) => true,
+            Proof::LeaseEnded(_) | Proof::Timer => {
+                Care::of(&vm.spec).promise == Promise::AtLeastOne
+            }
+            // Only its node says that, of each run by itself.
+            Proof::Reported => false,
+        })
+    }
+
+    /// How its node is to end it, should it hear of that before its keeper does.
+    pub fn fence_order(&self, vm: &ContainerVm) -> Option<StopOrder> {
+        let (_, casualty) = self.casualty(vm.id).filter(|_| self.is_fenced(vm))?;
+        let signal = if casualty.grace_seconds == 0 { SIGKILL } else { vm.spec.stop_signal };
+        Some(StopOrder { signal, grace_seconds: Some(casualty.grace_seconds) })
+    }
+
+    /// Deltas that the host is to delete, and where they lie.
+    pub fn leftovers_on(&self, host: HostId) -> impl Iterator<Item = (ContainerId, DatastoreId)> {
+        let first = (host, ContainerId::from_bytes([0; 32]));
+        let from = self.availability.kept.leftovers.range(first..);
+        from.take_while(move |((of, _), _)| *of == host)
+            .map(|((_, id), datastore)| (*id, *datastore))
+    }
+
+    pub(in crate::fleet) fn fence_host(&mut self, at: At, number: u64) -> Answer {
+        let incident = self.silence(number)?;
+        let (host, off) = (incident.host, incident.off);
+        let more = self.to_fence(incident).map(|(vm, grace)| (vm.id, fenced(vm, grace, at.time)));
+        let more: Vec<(ContainerId, Casualty)> = more.collect();
+        if more.is_empty() {
+            return Ok(Change::Nothing);
+        }
+        for (id, _) in &more {
+            // It was lost before, and has not come to rest since: this incident takes it over.
+            self.set_fate(at, *id, Fate::Ended);
+            self.cancel_migration_of(at, *id);
+        }
+        self.availability.kept.fences_ordered += 1;
+        let count = self.availability.kept.fences_ordered;
+        let fence = FenceNumber { incarnation: self.incarnation, count };
+        self.change_incident(at, number, |incident| {
+            note(incident, at.time, Milestone::Fenced { runs: count_of(more.len()) });
+            incident.fence = Some(fence);
+            incident.casualties.extend(more);
+        });
+        self.mark_host(host, at.index);
+        self.tell_all(at, Subject::Host(host), What::HostFenced);
+        if let Some(proof) = off {
+            self.prove(at, number, proof);
+        }
+        Ok(Change::HostChanged { host })
+    }
+
+    pub(in crate::fleet) fn confirm_fence(
+        &mut self,
+        at: At,
+        number: u64,
+        fence: FenceNumber,
+        proof: Proof,
+    ) -> Answer {
+        let incident = self.silence(number)?;
+        let host = incident.host;
+        // A newer fence names runs of which this proof knows nothing.
+        let proved = incident.fence == Some(fence) && self.prove(at, number, proof);
+        Ok(if proved { Change::HostChanged { host } } else { Change::Nothing })
+    }
+
+    pub(in crate::fleet) fn declare_dead(&mut self, at: At, number: u64, proof: Proof) -> Answer {
+        let incident = self.silence(number)?;
+        if !matches!(proof, Proof::Command | Proof::Operator) {
+            return Err(invalid("proof that a host is off", proof.name(), "command or operator"));
+        }
+        if incident.finding == Finding::DatastoreLost {
+            return Err(invalid("incident", &number.to_string(), "one whose host is silent"));
+        }
+        let host = incident.host;
+        if [Some(proof), Some(Proof::Operator)].contains(&incident.off) {
+            return Ok(Change::Nothing);
+        }
+        self.change_incident(at, number, |incident| incident.off = Some(proof));
+        self.find(at, number, Finding::Dead);
+        self.prove(at, number, proof);
+        self.fence_host(at, number)?;
+        Ok(Change::HostChanged { host })
+    }
+
+    /// Whether it was enough for any.
+    fn prove(&mut self, at: At, number: u64, proof: Proof) -> bool {
+        let Some(incident) = self.incident(number) else { return false };
+        let (host, name) = (incident.host, incident.host_name.clone());
+        let is_cut = incident.finding == Finding::DatastoreLost;
+        let fate = if is_cut { "lost a datastore" } else { "was lost" };
+        let proved: Vec<ContainerId> = self.proved_by(incident, proof).map(|vm| vm.id).collect();
+        if proved.is_empty() {
+            return false;
+        }
+        let milestone = Milestone::Proved { proof, runs: count_of(proved.len()) };
+        self.change_incident(at, number, |incident| note(incident, at.time, milestone));
+        for id in proved {
+            self.lose(at, host, id, proof, lost_exit(&name, fate, number));
+        }
+        self.evict_removals(at, host);
+        true
+    }
+
+    /// A fenced run has ended. Its container VM waits for its turn, if it is to run at all.
+    pub(in crate::fleet) fn lose(
+        &mut self,
+        at: At,
+        host: HostId,
+        id: ContainerId,
+        proof: Proof,
+        exit: Exit,
+    ) {
+        self.abandon_migration_of(at, id);
+        let Some(vm) = self.containers.get(&id).cloned() else { return };
+        let again = wants_to_run(&vm);
+        self.tell(at, vm.endpoint(), Subject::ContainerVm(id), What::Lost);
+        let started_at = if let VmState::Running { started_at, .. } = vm.state {
+            Some(started_at)
+        } else {
+            None
+        };
+        if matches!(vm.state, VmState::Removing { .. }) {
+            let exit = Some(exit);
+            self.leave_host(at, id, VmState::Removing { host: Some(host), charge: None, exit });
+        } else if vm.spec.auto_remove && !again {
+            self.remove_exited(at, id, host, exit);
+        } else {
+            self.leave_host(at, id, VmState::Exited { exit, started_at, finished_at: at.time });
+        }
+        // A host that tells of the end itself is back, and can have it again unless it lacks a datastore.
+        let is_back = proof == Proof::Reported && self.lacks(host, &vm).is_empty();
+        let fresh_delta = again && !is_back && self.replace_delta(at, host, &vm);
+        if again {
+            let due = Timestamp(at.time.0.saturating_add(PATIENCE_MS));
+            self.change_container(at, id, |vm| vm.restarts.due = Some(due));
+        }
+        self.change_casualty(at, id, |casualty| {
+            casualty.fate = if again { Fate::Queued } else { Fate::Ended };
+            casualty.since = at.time;
+            casualty.proof = Some((proof, at.time));
+            casualty.fresh_delta = fresh_delta;
+        });
+    }
+
+    /// Whether its delta was out of reach, and it has another now.
+    fn replace_delta(&mut self, at: At, host: HostId, vm: &ContainerVm) -> bool {
+        let next = self.next_datastore(vm, &Care::of(&vm.spec), host).ok();
+        let (Some(lost), Some(next)) = (vm.datastore, next) else { return false };
+        if lost == next {
+            return false;
+        }
+        self.change_container(at, vm.id, |vm| vm.datastore = Some(next));
+        self.put_leftover(at, host, vm.id, Some(lost));
+        self.tell(at, vm.endpoint(), Subject::ContainerVm(vm.id), What::DeltaReplaced);
+        true
+    }
+
+    pub(in crate::fleet) fn has_leftover(&self, host: HostId, id: ContainerId) -> bool {
+        self.availability.kept.leftovers.contains_key(&(host, id))
+    }
+
+    /// Whether any host is still to delete a delta of that container VM there. One that does not reach the
+    /// datastore now counts too: it will delete whatever lies there once it does.
+    pub(in crate::fleet) fn has_leftover_on(&self, store: DatastoreId, id: ContainerId) -> bool {
+        self.availability.kept.leftovers.iter().any(|((_, of), on)| (*of, *on) == (id, store))
+    }
+
+    /// A host has discarded what it had of a container VM; whether that was a leftover.
+    pub(in crate::fleet) fn leftover_discarded(
+        &mut self,
+        at: At,
+        host: HostId,
+        id: ContainerId,
+    ) -> bool {
+        let was_ordered =
+            self.container(id).is_none_or(|vm| assigned_host(&vm.state) != Some(host));
+        let was = was_ordered && self.has_leftover(host, id);
+        if was {
+            self.put_leftover(at, host, id, None);
+        }
+        was
+    }
+
+    /// The host is gone for good.
+    pub(in crate::fleet) fn forget_leftovers(&mut self, at: At, host: HostId) {
+        let left: Vec<ContainerId> = self.leftovers_on(host).map(|(id, _)| id).collect();
+        left.into_iter().for_each(|id| self.put_leftover(at, host, id, None));
+    }
+
+    pub(in crate::fleet) fn put_leftover(
+        &mut self,
+        at: At,
+        host: HostId,
+        id: ContainerId,
+        on: Option<DatastoreId>,
+    ) {
+        let availability = &mut self.availability;
+        put(&mut availability.kept.leftovers, &mut availability.derived.hash, (host, id), on);
+        self.mark_host(host, at.index);
+    }
+
+    /// A host tells of the end of a run that is not the container VM's any more. Whether that had been given up
+    /// while it went on.
+    pub(in crate::fleet) fn note_overlap(
+        &mut self,
+        at: At,
+        host: HostId,
+        (id, epoch): (ContainerId, Epoch),
+        exit: &Exit,
+        finished_at: Timestamp,
+    ) -> bool {
+        // One that was given up on its way may have arrived.
+        let was_awaited = || {
+            self.ended_migrations()
+                .any(|one| (one.container, one.epoch, one.to) == (id, epoch, host))
+        };
+        let overlaps = |incident: &&Incident| {
+            let casualty =
+                incident.casualties.get(&id).filter(|_| incident.host == host || was_awaited());
+            casualty.is_some_and(|one| {
+                let given_up = one.proof.is_some_and(|(_, when)| when < finished_at);
+                one.epoch == epoch && given_up && one.overlapped_until.is_none()
+            })
+        };
+        // An exactly-one that was still there had been frozen, or kept its successor from its disks.
+        if self.container(id).is_some_and(|vm| Care::of(&vm.spec).promise == Promise::ExactlyOne) {
+            return false;
+        }
+        // Of a machine that was gone when its node came back, nobody knows since when.
+        let found = self.incidents().rev().find(overlaps).filter(|_| exit.code != UNTOLD);
+        let Some(number) = found.map(|incident| incident.number) else { return false };
+        self.change_incident(at, number, |incident| {
+            if let Some(casualty) = incident.casualties.get_mut(&id) {
+                casualty.overlapped_until = Some(finished_at);
+            }
+        });
+        true
+    }
+}
+
+/// The record of a run that is to end.
+pub(super) fn fenced(vm: &ContainerVm, grace_seconds: u32, time: Timestamp) -> Casualty {
+    Casualty {
+        name: vm.name.clone(),
+        epoch: vm.epoch,
+        grace_seconds,
+        fate: Fate::Fenced,
+        since: time,
+        proof: None,
+        fresh_delta: false,
+        overlapped_until: None,
+        decided: time,
+        is_locked_out: false,
+    }
+}
+
+pub(super) fn lost_exit(host: &str, fate: &str, incident: u64) -> Exit {
+    let error = format!("its host {host} {fate}; see `berth incident show {incident}`");
+    Exit { code: UNTOLD, oom_killed: false, error }
+}
+
+fn count_of(runs: usize) -> u32 {
+    u32::try_from(runs).unwrap_or(u32::MAX)
+}

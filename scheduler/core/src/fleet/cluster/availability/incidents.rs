@@ -1,0 +1,196 @@
+//! Incidents: one begins when a host falls silent, and says what is found out about it.
+
+use crate::fleet::admit::invalid;
+use crate::fleet::container::removal::is_connected;
+use crate::fleet::{At, Fleet};
+use berth_model::availability::{Casualty, Evidence, Fate, Finding, Incident, Milestone};
+use berth_model::change::{Answer, Change};
+use berth_model::event::{Subject, What};
+use berth_model::{
+    ClusterId, ContainerId, ContainerVm, FeatureLevel, HostId, Rejection, Timestamp,
+};
+use std::collections::BTreeMap;
+
+const MILESTONES_MAX: usize = 64;
+const EVIDENCE_MAX: usize = 64;
+
+impl Fleet {
+    /// The latest time that it was lost with a host, as long as that is remembered.
+    pub fn last_loss_of(&self, id: ContainerId) -> Option<(&Incident, &Casualty)> {
+        self.incidents().rev().find_map(|incident| Some((incident, incident.casualties.get(&id)?)))
+    }
+
+    /// Whether its present run is to end, for its host was taken for lost.
+    pub fn is_fenced(&self, vm: &ContainerVm) -> bool {
+        self.casualty(vm.id)
+            .is_some_and(|(_, one)| one.fate == Fate::Fenced && one.epoch == vm.epoch)
+    }
+
+    /// Whether it was lost with a host, and has yet to run again.
+    pub fn is_recovering(&self, id: ContainerId) -> bool {
+        self.availability.derived.open.contains_key(&id)
+    }
+
+    /// How many are.
+    pub fn recovering_count(&self) -> usize {
+        self.availability.derived.open.len()
+    }
+
+    /// The one of which more is to come.
+    pub fn casualty(&self, id: ContainerId) -> Option<(&Incident, &Casualty)> {
+        let incident = self.incident(*self.availability.derived.open.get(&id)?)?;
+        Some((incident, incident.casualties.get(&id)?))
+    }
+
+    pub(in crate::fleet) fn open_incident(&mut self, at: At, host: HostId) {
+        self.end_cut(at, host, Milestone::FellSilent);
+        let timeline = vec![(at.time, Milestone::Found(Finding::Suspect))];
+        if let Some(cluster) = self.begin_incident(at, host, Finding::Suspect, timeline) {
+            self.consider_braking(at, cluster);
+        }
+    }
+
+    /// Answers the host's cluster; `None` where the cell knows no incidents yet.
+    pub(super) fn begin_incident(
+        &mut self,
+        at: At,
+        host: HostId,
+        finding: Finding,
+        timeline: Vec<(Timestamp, Milestone)>,
+    ) -> Option<ClusterId> {
+        let incident = self.new_incident(at, host, finding, timeline)?;
+        let cluster = incident.cluster;
+        self.availability.put_incident(at.index, incident);
+        Some(cluster)
+    }
+
+    /// Takes the next number. The caller stores the incident.
+    pub(super) fn new_incident(
+        &mut self,
+        at: At,
+        host: HostId,
+        finding: Finding,
+        timeline: Vec<(Timestamp, Milestone)>,
+    ) -> Option<Incident> {
+        let known = self.host(host).filter(|_| self.feature_level >= FeatureLevel::AVAILABILITY)?;
+        let (host_name, cluster) = (known.facts.name.clone(), known.cluster);
+        self.availability.kept.incidents_opened += 1;
+        Some(Incident {
+            number: self.availability.kept.incidents_opened,
+            host,
+            host_name,
+            cluster,
+            began: at.time,
+            finding,
+            found_at: at.time,
+            evidence: Vec::new(),
+            off: None,
+            fence: None,
+            casualties: BTreeMap::new(),
+            ended: None,
+            timeline,
+        })
+    }
+
+    /// Of hosts that fell silent before the cell knew incidents.
+    pub(in crate::fleet) fn open_missing_incidents(&mut self, at: At) {
+        let silent = self.hosts().filter(|host| !is_connected(&host.state)).map(|host| host.id);
+        let missing: Vec<HostId> = silent.filter(|id| self.incident_of(*id).is_none()).collect();
+        missing.into_iter().for_each(|host| self.open_incident(at, host));
+    }
+
+    /// The host is silent no more, or is gone. What was fenced there ends all the same.
+    pub(in crate::fleet) fn end_silence(&mut self, at: At, host: HostId, how: Milestone) {
+        let Some(number) = self.incident_of(host).map(|incident| incident.number) else { return };
+        self.change_incident(at, number, |incident| {
+            incident.ended = Some(at.time);
+            // Of a host that boots the keeper is there first: that is not what is to be remembered.
+            let grave = [Finding::Dead, Finding::Isolated, Finding::Unheard];
+            let was = |finding: &Finding| {
+                incident.timeline.iter().any(|(_, what)| *what == Milestone::Found(*finding))
+            };
+            incident.finding = grave.into_iter().find(was).unwrap_or(incident.finding);
+            note(incident, at.time, how);
+        });
+        self.consider_releasing(at);
+    }
+
+    pub(in crate::fleet) fn judge_host(
+        &mut self,
+        at: At,
+        number: u64,
+        finding: Finding,
+        mut evidence: Vec<Evidence>,
+    ) -> Answer {
+        let incident = self.silence(number)?;
+        let (host, is_news) = (incident.host, incident.finding != finding);
+        if is_news && [finding, incident.finding].contains(&Finding::DatastoreLost) {
+            let rule =
+                "datastore-lost for a host that is connected, another for one that is silent";
+            return Err(invalid("finding", finding.name(), rule));
+        }
+        evidence.truncate(EVIDENCE_MAX);
+        if incident.off.is_some() || !is_news && incident.evidence == evidence {
+            return Ok(Change::Nothing);
+        }
+        self.change_incident(at, number, |incident| incident.evidence = evidence);
+        self.find(at, number, finding);
+        Ok(Change::HostChanged { host })
+    }
+
+    pub(super) fn find(&mut self, at: At, number: u64, finding: Finding) {
+        let incident = self.incident(number).filter(|incident| incident.finding != finding);
+        let Some(host) = incident.map(|incident| incident.host) else { return };
+        self.change_incident(at, number, |incident| {
+            (incident.finding, incident.found_at) = (finding, at.time);
+            note(incident, at.time, Milestone::Found(finding));
+        });
+        self.tell_all(at, Subject::Host(host), What::HostFound(finding));
+    }
+
+    /// The incident, if its host is still silent, or still lacks a datastore.
+    pub(super) fn silence(&self, number: u64) -> Result<&Incident, Rejection> {
+        let incident = self.incident(number).filter(|incident| incident.ended.is_none());
+        incident.ok_or_else(|| invalid("incident", &number.to_string(), "one whose host is silent"))
+    }
+
+    pub(super) fn change_incident(
+        &mut self,
+        at: At,
+        number: u64,
+        change: impl FnOnce(&mut Incident),
+    ) {
+        let Some(mut incident) = self.incident(number).cloned() else { return };
+        change(&mut incident);
+        self.availability.put_incident(at.index, incident);
+    }
+
+    /// Changes the casualty of which more is to come.
+    pub(super) fn change_casualty(
+        &mut self,
+        at: At,
+        id: ContainerId,
+        change: impl FnOnce(&mut Casualty),
+    ) {
+        let Some(number) = self.availability.derived.open.get(&id).copied() else { return };
+        self.change_incident(at, number, |incident| {
+            if let Some(casualty) = incident.casualties.get_mut(&id) {
+                change(casualty);
+            }
+            if !incident.casualties.values().any(|casualty| casualty.fate.is_open()) {
+                note(incident, at.time, Milestone::Recovered);
+            }
+        });
+    }
+
+    pub(super) fn set_fate(&mut self, at: At, id: ContainerId, fate: Fate) {
+        self.change_casualty(at, id, |casualty| (casualty.fate, casualty.since) = (fate, at.time));
+    }
+}
+
+pub(super) fn note(incident: &mut Incident, time: Timestamp, milestone: Milestone) {
+    if incident.timeline.len() == MILESTONES_MAX {
+        incident.timeline.remove(0);
+    }
+    incident.timeline.push((time, milestone));
+}

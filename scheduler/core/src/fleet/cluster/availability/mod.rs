@@ -1,0 +1,260 @@
+//! What the fleet does about hosts that fall silent, or lose a datastore.
+//!
+//! ```text
+//!  HostSilent ─► incident ── JudgeHost ─► finding ── FenceHost ─► Fenced ── ConfirmFence ─► Queued
+//!                   └─► brake                                                                 │ its turn
+//!                                                                 Restarted ◄── Restarting ◄──┘
+//! ```
+//!
+//! | file | holds |
+//! |---|---|
+//! | `incidents` | one for each silence, and what is found out |
+//! | `cuts` | one for a connected host that has lost a datastore; fences and recovery are the same |
+//! | `brake` | too many at once move nothing |
+//! | `rescue` | whether a run could go on elsewhere |
+//! | `fences` | runs are ordered to end, and are proved to have |
+//! | `reboots` | runs that a host reports as lost before they were fenced |
+//! | `recovery` | in which order they start again |
+//!
+//! Promises: a run keeps its host, its charge and its volumes until there is a proof that fits its promise
+//! (`an_exactly_one_waits_for_the_lease_where_its_disks_are`). A run that is fenced ends, also if its host returns.
+//! Nothing is fenced that has nowhere to go.
+//! Does not: count time or read leases; `detection` does, on the leader.
+
+mod brake;
+mod cuts;
+mod delays;
+mod fences;
+mod incidents;
+mod reboots;
+mod recovery;
+mod rescue;
+#[cfg(test)]
+mod tests;
+
+use crate::fleet::{At, Fleet, hash};
+use berth_model::availability::{AvailabilityPolicy, Finding, Incident};
+use berth_model::change::{Answer, Change};
+use berth_model::event::{Subject, What};
+use berth_model::{ClusterId, ContainerId, DatastoreId, HostId, Rejection, Timestamp};
+use imbl::{OrdMap, OrdSet};
+use serde::{Deserialize, Serialize};
+use std::sync::Arc;
+
+/// Incidents that are kept after their end.
+const CLOSED_MAX: usize = 1024;
+
+static DEFAULT_POLICY: AvailabilityPolicy = AvailabilityPolicy::DEFAULT;
+
+#[derive(Clone, Debug, Default)]
+pub(in crate::fleet) struct Availability {
+    kept: Kept,
+    derived: Derived,
+    /// Index of the last change.
+    changed: u64,
+}
+
+/// What snapshots hold.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(in crate::fleet) struct Kept {
+    policies: OrdMap<ClusterId, Arc<AvailabilityPolicy>>,
+    incidents: OrdMap<u64, Arc<Incident>>,
+    /// Since when each cluster is braked.
+    brakes: OrdMap<ClusterId, Timestamp>,
+    /// Deltas that were replaced; the host that had one discards it when it is back.
+    leftovers: OrdMap<(HostId, ContainerId), DatastoreId>,
+    incidents_opened: u64,
+    fences_ordered: u64,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+struct Derived {
+    /// Hosts that are silent, and their incidents.
+    silent: OrdMap<HostId, u64>,
+    silent_in: OrdMap<ClusterId, u32>,
+    /// Hosts that are connected and have lost a datastore, and their incidents.
+    cut: OrdMap<HostId, u64>,
+    /// Casualties of which more is to come, and their incidents.
+    open: OrdMap<ContainerId, u64>,
+    closed: OrdSet<u64>,
+    /// Of all that is kept but the counts.
+    hash: hash::Sum,
+}
+
+impl Availability {
+    pub fn from_snapshot(kept: Kept) -> Availability {
+        let mut derived = Derived::default();
+        kept.incidents.values().for_each(|incident| derived.add(incident));
+        kept.policies.iter().for_each(|entry| derived.hash.add(hash::kept(&entry)));
+        kept.brakes.iter().for_each(|entry| derived.hash.add(hash::kept(&entry)));
+        kept.leftovers.iter().for_each(|entry| derived.hash.add(hash::kept(&entry)));
+        Availability { kept, derived, changed: 0 }
+    }
+
+    pub fn for_snapshot(&self) -> Kept {
+        self.kept.clone()
+    }
+
+    /// 0 for a fleet that never had any of it, whose hash is that of the first release.
+    pub fn hash(&self) -> u64 {
+        let mut sum = self.derived.hash;
+        if self.kept.incidents_opened > 0 {
+            sum.add(hash::kept(&(self.kept.incidents_opened, self.kept.fences_ordered)));
+        }
+        sum.get()
+    }
+
+    /// Whether what is derived is what a snapshot would give.
+    pub fn check(&self) -> Result<(), String> {
+        let fresh = Availability::from_snapshot(self.kept.clone()).derived;
+        if fresh == self.derived {
+            return Ok(());
+        }
+        Err(format!("incidents are indexed as {:?}, and are {fresh:?}", self.derived))
+    }
+
+    fn put_incident(&mut self, index: u64, incident: Incident) {
+        if let Some(before) = self.kept.incidents.get(&incident.number) {
+            self.derived.take(before);
+        }
+        self.derived.add(&incident);
+        self.kept.incidents.insert(incident.number, Arc::new(incident));
+        self.changed = index;
+        while self.derived.closed.len() > CLOSED_MAX
+            && let Some(oldest) = self.derived.closed.remove_min()
+            && let Some(oldest) = self.kept.incidents.remove(&oldest)
+        {
+            self.derived.take(&oldest);
+        }
+    }
+}
+
+impl Derived {
+    fn add(&mut self, incident: &Incident) {
+        self.hash.add(hash::kept(incident));
+        if incident.ended.is_none() && incident.finding == Finding::DatastoreLost {
+            self.cut.insert(incident.host, incident.number);
+        } else if incident.ended.is_none() {
+            self.silent.insert(incident.host, incident.number);
+            *self.silent_in.entry(incident.cluster).or_default() += 1;
+        }
+        for (id, _) in incident.casualties.iter().filter(|(_, one)| one.fate.is_open()) {
+            self.open.insert(*id, incident.number);
+        }
+        if !incident.is_open() {
+            self.closed.insert(incident.number);
+        }
+    }
+
+    fn take(&mut self, incident: &Incident) {
+        self.hash.take(hash::kept(incident));
+        if incident.ended.is_none() && incident.finding == Finding::DatastoreLost {
+            self.cut.remove(&incident.host);
+        } else if incident.ended.is_none() {
+            self.silent.remove(&incident.host);
+            let count = self.silent_in.remove(&incident.cluster).unwrap_or(0);
+            if count > 1 {
+                self.silent_in.insert(incident.cluster, count - 1);
+            }
+        }
+        for (id, _) in incident.casualties.iter().filter(|(_, one)| one.fate.is_open()) {
+            self.open.remove(id);
+        }
+        self.closed.remove(&incident.number);
+    }
+}
+
+/// Puts an entry into a map or takes it out, and keeps the sum over the entries.
+fn put<K: Ord + Clone + Serialize, V: Clone + Serialize>(
+    map: &mut OrdMap<K, V>,
+    sum: &mut hash::Sum,
+    key: K,
+    value: Option<V>,
+) {
+    if let Some(before) = map.remove(&key) {
+        sum.take(hash::kept(&(&key, before)));
+    }
+    if let Some(value) = value {
+        sum.add(hash::kept(&(&key, &value)));
+        map.insert(key, value);
+    }
+}
+
+impl Fleet {
+    pub fn availability_policy(&self, cluster: ClusterId) -> &AvailabilityPolicy {
+        self.availability.kept.policies.get(&cluster).map_or(&DEFAULT_POLICY, AsRef::as_ref)
+    }
+
+    /// Oldest first: the open ones, and the last 1,024 others.
+    pub fn incidents(&self) -> impl DoubleEndedIterator<Item = &Incident> {
+        self.availability.kept.incidents.values().map(AsRef::as_ref)
+    }
+
+    pub fn incident(&self, number: u64) -> Option<&Incident> {
+        self.availability.kept.incidents.get(&number).map(AsRef::as_ref)
+    }
+
+    /// That of a host's present silence.
+    pub fn incident_of(&self, host: HostId) -> Option<&Incident> {
+        self.incident(*self.availability.derived.silent.get(&host)?)
+    }
+
+    /// Those of hosts that are silent.
+    pub fn silences(&self) -> impl Iterator<Item = &Incident> {
+        self.availability.derived.silent.values().filter_map(|number| self.incident(*number))
+    }
+
+    /// Is another whenever an incident, a brake or a policy has changed.
+    pub fn availability_changed(&self) -> u64 {
+        self.availability.changed
+    }
+
+    /// The next few hosts of its cluster that are connected.
+    pub fn neighbours_of(&self, host: &berth_model::Host) -> Vec<&berth_model::Host> {
+        const LOOKS: usize = 64;
+        const NEIGHBOURS: usize = 3;
+        let around = self.hosts.range(host.id..).chain(self.hosts.range(..host.id));
+        let others = around.skip(1).take(LOOKS).map(|(_, record)| &record.host);
+        let is_near = |other: &&berth_model::Host| {
+            other.cluster == host.cluster
+                && crate::fleet::container::removal::is_connected(&other.state)
+        };
+        others.filter(is_near).take(NEIGHBOURS).collect()
+    }
+
+    pub(in crate::fleet) fn set_availability(
+        &mut self,
+        at: At,
+        cluster: ClusterId,
+        policy: AvailabilityPolicy,
+    ) -> Answer {
+        let Some(before) = self.clusters.get(&cluster).cloned() else {
+            return Err(Rejection::NoSuchCluster(cluster.to_string()));
+        };
+        policy.validate()?;
+        if *self.availability_policy(cluster) == policy {
+            return Ok(Change::Nothing);
+        }
+        let Availability { kept, derived, changed } = &mut self.availability;
+        put(&mut kept.policies, &mut derived.hash, cluster, Some(Arc::new(policy)));
+        *changed = at.index;
+        // Whoever changes it on condition sees that it was changed.
+        let mut after = berth_model::Cluster::clone(&before);
+        after.meta.modified = at.index;
+        self.hash.take(hash::cluster(&before));
+        self.hash.add(hash::cluster(&after));
+        self.clusters.insert(cluster, Arc::new(after));
+        // They are told of leases and isolation addresses.
+        let hosts: Vec<HostId> = self.hosts_of(cluster).map(|host| host.id).collect();
+        hosts.into_iter().for_each(|host| self.mark_host(host, at.index));
+        self.tell_all(at, Subject::Cluster(cluster), What::Changed);
+        Ok(Change::PolicySet { cluster })
+    }
+
+    /// The cluster is gone.
+    pub(in crate::fleet) fn forget_availability(&mut self, cluster: ClusterId) {
+        let Availability { kept, derived, .. } = &mut self.availability;
+        put(&mut kept.policies, &mut derived.hash, cluster, None);
+        put(&mut kept.brakes, &mut derived.hash, cluster, None);
+    }
+}

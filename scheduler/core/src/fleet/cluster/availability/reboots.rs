@@ -1,0 +1,257 @@
+//! Hosts that come back without their VMs before those were fenced, as after a quick reboot; and runs that
+//! a node ended because their disks stayed dead after an NFS outage.
+//!
+//! The node's report is the proof that a run has ended, so nothing is fenced, and neither the brake nor disarming
+//! holds the restart back. Recovery is the same as after a fence.
+
+use super::fences::{fenced, lost_exit};
+use super::incidents::note;
+use crate::fleet::{At, Fleet};
+use berth_model::availability::{Care, Fate, Finding, Incident, Milestone, Proof};
+use berth_model::{ContainerId, Epoch, FeatureLevel, HostId, VmState};
+
+/// Losses that a host reports within this time after the end of an incident belong to that incident.
+const SAME_OUTAGE_MS: u64 = 60_000;
+
+impl Fleet {
+    /// Whether its present run is known to have started. A node that fails to start that run has lost it: the host
+    /// has restarted, and a datastore is not mounted yet. Runs from before a restore are not started again.
+    pub(in crate::fleet) fn has_started(&self, id: ContainerId) -> bool {
+        self.container(id).is_some_and(|vm| {
+            matches!(vm.state, VmState::Running { .. })
+                && vm.epoch >= self.incarnation.first_epoch()
+        })
+    }
+
+    /// The run was gone when the node of `host` started (`Dead`), or had lost its disks (`DatastoreLost`). Returns
+    /// false if it is to end as any other: it is stale or fenced, or has `berth.ha=off`.
+    pub(in crate::fleet) fn lose_as_reported(
+        &mut self,
+        at: At,
+        host: HostId,
+        id: ContainerId,
+        epoch: Epoch,
+        finding: Finding,
+    ) -> bool {
+        let Some(vm) = self.containers.get(&id).cloned() else { return false };
+        let is_placed = vm.epoch == epoch && vm.state.charged().is_some_and(|(on, _)| on == host);
+        if !is_placed || self.is_fenced(&vm) || self.feature_level < FeatureLevel::HOST_RESTARTS {
+            return false;
+        }
+        let Some(number) = self.incident_of_report(at, host, id, finding) else { return false };
+        self.find(at, number, finding);
+        if !Care::of(&vm.spec).fails_over {
+            return false;
+        }
+        // It may still be recovering from an earlier incident.
+        self.set_fate(at, id, Fate::Ended);
+        self.change_incident(at, number, |incident| {
+            incident.casualties.insert(id, fenced(&vm, 0, at.time));
+            let runs = take_reported(incident) + 1;
+            note(incident, at.time, Milestone::Proved { proof: Proof::Reported, runs });
+        });
+        let name = self.host(host).map_or("", |host| &host.facts.name);
+        let fate = if finding == Finding::Dead { "restarted" } else { "lost a datastore" };
+        let exit = lost_exit(name, fate, number);
+        self.lose(at, host, id, Proof::Reported, exit);
+        true
+    }
+
+    /// The incident that has just ended with the host's return, or a new one if nobody noticed the outage.
+    fn incident_of_report(
+        &mut self,
+        at: At,
+        host: HostId,
+        id: ContainerId,
+        finding: Finding,
+    ) -> Option<u64> {
+        let is_cut = finding == Finding::DatastoreLost;
+        let is_alike =
+            |one: &&Incident| one.host == host && (one.finding == Finding::DatastoreLost) == is_cut;
+        let latest = self.incidents().rev().filter(is_alike).find(|one| one.ended.is_some());
+        let same = latest.filter(|one| {
+            let age = one.ended.map(|ended| at.time.0.saturating_sub(ended.0));
+            age <= Some(SAME_OUTAGE_MS) && !one.casualties.contains_key(&id)
+        });
+        if let Some(same) = same {
+            return Some(same.number);
+        }
+        let mut incident = match is_cut {
+            true => self.new_incident(at, host, finding, Vec::new())?,
+            false => {
+                self.new_incident(at, host, Finding::Suspect, vec![(at.time, Milestone::Returned)])?
+            }
+        };
+        incident.ended = Some(at.time);
+        let number = incident.number;
+        self.availability.put_incident(at.index, incident);
+        Some(number)
+    }
+}
+
+/// Removes the milestones of runs that were reported just before, so that one milestone counts them all.
+fn take_reported(incident: &mut Incident) -> u32 {
+    match incident.timeline[..] {
+        [.., (_, Milestone::Proved { proof: Proof::Reported, runs })] => {
+            incident.timeline.pop();
+            runs
+        }
+        [.., (_, Milestone::Proved { proof: Proof::Reported, .. }), (_, Milestone::Recovered)] => {
+            incident.timeline.pop();
+            take_reported(incident)
+        }
+        _ => 0,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fleet::testing::*;
+    use berth_model::availability::AvailabilityPolicy;
+    use berth_model::command::{CommandBody, Decision};
+    use berth_model::{ContainerSpec, Exit, Fact, Timestamp};
+
+    fn cell(hosts: u8) -> Cell {
+        let mut cell = Cell::guarded(hosts);
+        cell.raise_level(FeatureLevel::HOST_RESTARTS);
+        cell
+    }
+
+    fn report_lost(cell: &mut Cell, host: u8, vms: &[u8]) {
+        let lost = |n: &u8| Fact::VmExited {
+            container: vm_id(*n),
+            epoch: cell.fleet.container(vm_id(*n)).unwrap().epoch,
+            exit: Exit::lost_with_host(),
+            finished_at: Timestamp(cell.time),
+        };
+        let facts = vms.iter().map(lost).collect();
+        cell.apply(CommandBody::Observe { host: host_id(host), facts }).unwrap();
+    }
+
+    fn restart(cell: &mut Cell, n: u8, host: u8) {
+        let before = cell.fleet.container(vm_id(n)).unwrap().epoch;
+        let epoch = cell.fleet.incarnation().epoch_after(before);
+        cell.place(n, Decision::Host { host: host_id(host), epoch }).unwrap();
+        cell.started(n, host, epoch);
+    }
+
+    fn casualties(cell: &Cell) -> Vec<usize> {
+        cell.fleet.incidents().map(|incident| incident.casualties.len()).collect()
+    }
+
+    #[test]
+    fn vms_lost_in_an_unnoticed_reboot_restart_and_share_one_incident() {
+        let mut cell = cell(2);
+        cell.run_labelled(1, 1, 100, "berth.ha=exactly-one");
+        // No other host reaches this delta.
+        cell.run_labelled(2, 1, 101, "berth.ha.delta=kept");
+        report_lost(&mut cell, 1, &[1]);
+        report_lost(&mut cell, 1, &[2, 1]);
+        assert_eq!([cell.state_name(1), cell.state_name(2)], ["waiting", "waiting"]);
+        restart(&mut cell, 1, 2);
+        restart(&mut cell, 2, 1);
+        let incident = cell.fleet.incident(1).unwrap();
+        let timeline: Vec<Milestone> = incident.timeline.iter().map(|(_, what)| *what).collect();
+        let expected = [
+            Milestone::Returned,
+            Milestone::Found(Finding::Dead),
+            Milestone::Proved { proof: Proof::Reported, runs: 2 },
+            Milestone::Recovered,
+        ];
+        assert_eq!((timeline, incident.is_open()), (expected.to_vec(), false));
+        assert!(incident.casualties.values().all(|one| !one.fresh_delta));
+
+        report_lost(&mut cell, 1, &[2]);
+        assert_eq!((cell.state_name(2), casualties(&cell)), ("waiting", vec![2, 1]));
+    }
+
+    #[test]
+    fn losses_join_the_incident_of_a_silence_only_if_it_has_just_ended() {
+        for (later_ms, expected) in [(0, vec![1]), (2 * SAME_OUTAGE_MS, vec![0, 1])] {
+            let mut cell = cell(2);
+            cell.run(1, 1);
+            cell.silence(1);
+            cell.returns(1);
+            cell.time += later_ms;
+            report_lost(&mut cell, 1, &[1]);
+            assert_eq!((cell.state_name(1), casualties(&cell)), ("waiting", expected));
+        }
+    }
+
+    #[test]
+    fn a_late_report_does_not_declare_a_silent_host_dead() {
+        let mut cell = cell(3);
+        cell.run(1, 1);
+        cell.silence(1);
+        report_lost(&mut cell, 1, &[1]);
+        assert_eq!(cell.fleet.incident_of(host_id(1)).unwrap().finding, Finding::Suspect);
+        assert_eq!(cell.state_name(1), "waiting");
+    }
+
+    #[test]
+    fn restarts_keep_their_order_also_in_a_disarmed_cluster() {
+        let mut cell = cell(2);
+        let policy = Box::new(AvailabilityPolicy { armed: false, ..AvailabilityPolicy::DEFAULT });
+        cell.apply(CommandBody::SetAvailability { cluster: CLUSTER, policy }).unwrap();
+        cell.run_labelled(1, 1, 100, "berth.ha.after=vm-2");
+        cell.run(2, 1);
+        report_lost(&mut cell, 1, &[1, 2]);
+        assert_eq!((cell.fate(1), cell.state_name(2)), (Some(Fate::Queued), "waiting"));
+        restart(&mut cell, 2, 1);
+        assert_eq!(cell.state_name(1), "waiting");
+    }
+
+    #[test]
+    fn stopping_rm_and_ha_off_are_not_restarted() {
+        let mut cell = cell(2);
+        cell.run_labelled(1, 1, 100, "berth.ha=off");
+        cell.create_spec(2, 100, ContainerSpec { auto_remove: true, ..spec(demand()) });
+        cell.run(2, 1);
+        cell.run(3, 1);
+        cell.apply(CommandBody::StopContainer { id: vm_id(3), order: None }).unwrap();
+        report_lost(&mut cell, 1, &[1, 2, 3]);
+        assert_eq!([1, 2, 3].map(|n| cell.state_name(n)), ["exited", "removing", "exited"]);
+        let VmState::Exited { exit, .. } = cell.state(3) else { panic!("it has exited") };
+        assert_eq!(exit.error, "its host host-1 restarted; see `berth incident show 1`");
+        assert!(!cell.fleet.incident(1).unwrap().is_open());
+    }
+
+    #[test]
+    fn a_vm_that_dies_alone_or_in_a_cell_of_an_older_level_stays_down() {
+        let mut cell = cell(2);
+        let epoch = cell.run(1, 1);
+        cell.exited(1, 1, epoch, 255);
+        assert_eq!((cell.state_name(1), casualties(&cell)), ("exited", vec![]));
+
+        let mut cell = Cell::shared(2);
+        cell.raise_level(FeatureLevel(3));
+        cell.run(1, 1);
+        report_lost(&mut cell, 1, &[1]);
+        assert_eq!((cell.state_name(1), casualties(&cell)), ("exited", vec![]));
+    }
+
+    #[test]
+    fn a_run_that_its_node_cannot_find_again_is_lost_and_a_failed_first_start_is_not() {
+        let mut cell = cell(2);
+        cell.create(2, 100, demand());
+        for (n, epoch) in [(1, cell.run(1, 1)), (2, cell.start(2, 1))] {
+            let (container, finished_at) = (vm_id(n), Timestamp(cell.time));
+            cell.observe(1, Fact::VmStartFailed { container, epoch, exit: exit(128), finished_at });
+        }
+        assert_eq!([cell.state_name(1), cell.state_name(2)], ["waiting", "exited"]);
+        assert_eq!(casualties(&cell), [1]);
+    }
+
+    #[test]
+    fn a_run_whose_disks_stayed_dead_restarts_with_an_incident_of_its_datastore() {
+        let mut cell = cell(1);
+        let (container, epoch) = (vm_id(1), cell.run(1, 1));
+        let (exit, finished_at) = (Exit::lost_disk(), Timestamp(cell.time));
+        cell.observe(1, Fact::VmExited { container, epoch, exit, finished_at });
+        restart(&mut cell, 1, 1);
+        let incident = cell.fleet.incident(1).unwrap();
+        assert_eq!((incident.finding, incident.is_open()), (Finding::DatastoreLost, false));
+        assert_eq!((cell.state_name(1), casualties(&cell)), ("running", vec![1]));
+    }
+}

@@ -1,0 +1,197 @@
+//! In which order container VMs start again that were lost with their hosts.
+//!
+//! One that waits for its turn has ended and is due in ten minutes, as under a restart policy: clients see it as
+//! restarting, and can stop it. Its turn brings that time forward.
+//!
+//! Promises: in a cluster, none has its turn while one of a higher priority starts, nor before what it names is
+//! ready, nor beyond the cluster's limits. One that finds no place, or waits to be tried again, holds nobody up.
+//! One that finds a disk locked is tried until it is free.
+
+use crate::fleet::container::removal::is_connected;
+use crate::fleet::volume::mounts::datastores_of_vm;
+use crate::fleet::{At, Fleet};
+use berth_model::availability::{Care, DISK_IS_LOCKED, Dependency, Fate, Readiness};
+use berth_model::{
+    ClusterId, ContainerId, ContainerVm, DatastoreId, Exit, Health, Timestamp, VmState,
+};
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+/// After so long one starts whatever it waits for: containers may name each other.
+pub(super) const PATIENCE_MS: u64 = 600_000;
+/// Starts that may fail for another reason than a lock.
+const FAILURES_MAX: u32 = 120;
+const RETRY_MS: u64 = 1000;
+const RETRY_MS_MAX: u64 = 5000;
+/// After a start that found a disk locked, as it is while a file server keeps the locks of a host that is gone.
+/// The node has tried for seconds by then, and the lock may go at any moment.
+const RETRY_LOCKED_MS: u64 = 250;
+
+/// Restarts that are under way.
+#[derive(Default)]
+struct Starts {
+    /// How many, and the highest priority among them.
+    in_clusters: BTreeMap<ClusterId, (u32, i16)>,
+    on_datastores: BTreeMap<DatastoreId, u32>,
+}
+
+impl Starts {
+    fn count(&mut self, cluster: ClusterId, vm: &ContainerVm) {
+        let (count, highest) = self.in_clusters.entry(cluster).or_insert((0, i16::MIN));
+        (*count, *highest) = (*count + 1, vm.spec.demand.priority.max(*highest));
+        for datastore in datastores_of_vm(vm) {
+            *self.on_datastores.entry(datastore).or_default() += 1;
+        }
+    }
+}
+
+impl Fleet {
+    /// After each command: takes note of what became of casualties, and starts those whose turn it is.
+    pub(in crate::fleet) fn recover(&mut self, at: At) {
+        self.clear_cuts(at);
+        if self.availability.derived.open.is_empty() || self.roll_call.is_some() {
+            return;
+        }
+        for id in self.availability.derived.open.clone().keys() {
+            if let Some(fate) = self.next_fate(*id) {
+                self.set_fate(at, *id, fate);
+            }
+        }
+        for (id, due) in self.turns() {
+            self.change_container(at, id, |vm| vm.restarts.due = Some(due));
+            self.set_fate(at, id, Fate::Restarting { failures: 0 });
+        }
+        self.restart_due();
+    }
+
+    /// A start of it has failed. When it is tried again, if that was a restart after the loss of its host.
+    pub(in crate::fleet) fn retry_recovery(
+        &mut self,
+        at: At,
+        id: ContainerId,
+        exit: &Exit,
+    ) -> Option<Timestamp> {
+        let Fate::Restarting { failures } = self.casualty(id)?.1.fate else { return None };
+        let (failures, is_locked) =
+            (failures.saturating_add(1), exit.error.contains(DISK_IS_LOCKED));
+        if failures > FAILURES_MAX && !is_locked {
+            return None;
+        }
+        self.change_casualty(at, id, |casualty| {
+            (casualty.fate, casualty.is_locked_out) = (Fate::Restarting { failures }, is_locked);
+        });
+        let usual = (RETRY_MS * u64::from(failures)).min(RETRY_MS_MAX);
+        let pause = if is_locked { RETRY_LOCKED_MS } else { usual };
+        Some(Timestamp(at.time.0.saturating_add(pause)))
+    }
+
+    /// `None` where it stays as it is.
+    fn next_fate(&self, id: ContainerId) -> Option<Fate> {
+        let (_, casualty) = self.casualty(id)?;
+        let Some(vm) = self.container(id) else { return Some(Fate::Ended) };
+        if self.is_fenced(vm) && vm.state.charged().is_some() {
+            return None;
+        }
+        match (&vm.state, casualty.fate) {
+            (VmState::Running { host, .. }, _) => Some(Fate::Restarted { host: *host }),
+            (VmState::Waiting { .. } | VmState::Starting { .. }, Fate::Restarting { .. }) => None,
+            (VmState::Waiting { .. } | VmState::Starting { .. }, _) => {
+                Some(Fate::Restarting { failures: 0 })
+            }
+            (VmState::Exited { .. }, Fate::Queued | Fate::Restarting { .. })
+                if vm.restarts.due.is_some() =>
+            {
+                None
+            }
+            (
+                VmState::Exited { .. }
+                | VmState::Pending { .. }
+                | VmState::Created
+                | VmState::Removing { .. },
+                _,
+            ) => Some(Fate::Ended),
+        }
+    }
+
+    /// Those whose turn it is, and when each is to start.
+    fn turns(&self) -> Vec<(ContainerId, Timestamp)> {
+        let (mut starts, mut queued) = (Starts::default(), Vec::new());
+        for id in self.availability.derived.open.keys() {
+            let Some(((incident, casualty), vm)) = self.casualty(*id).zip(self.container(*id))
+            else {
+                continue;
+            };
+            match casualty.fate {
+                Fate::Queued => queued.push((incident.cluster, vm)),
+                Fate::Restarting { .. } if self.is_starting(vm) && !casualty.is_locked_out => {
+                    starts.count(incident.cluster, vm)
+                }
+                Fate::Restarting { .. } | Fate::Fenced | Fate::Restarted { .. } | Fate::Ended => {}
+            }
+        }
+        queued.sort_by_key(|(_, vm)| (Reverse(vm.spec.demand.priority), vm.meta.created, vm.id));
+        let mut turns = Vec::new();
+        for (cluster, vm) in queued {
+            if self.has_room(&starts, cluster, vm)
+                && let Some(due) = self.ready_at(vm)
+            {
+                if due <= self.time {
+                    starts.count(cluster, vm);
+                }
+                turns.push((vm.id, due));
+            }
+        }
+        turns
+    }
+
+    fn is_starting(&self, vm: &ContainerVm) -> bool {
+        if let VmState::Starting { host, .. } = vm.state {
+            return self.host(host).is_some_and(|host| is_connected(&host.state));
+        }
+        matches!(vm.state, VmState::Waiting { refused: None, .. })
+    }
+
+    fn has_room(&self, starts: &Starts, cluster: ClusterId, vm: &ContainerVm) -> bool {
+        let Some((count, highest)) = starts.in_clusters.get(&cluster) else { return true };
+        let policy = self.availability_policy(cluster);
+        let most = policy.restarts_per_host.saturating_mul(self.load_of_cluster(cluster).hosts);
+        let is_free = |datastore: &DatastoreId| {
+            starts
+                .on_datastores
+                .get(datastore)
+                .is_none_or(|busy| *busy < policy.restarts_per_datastore)
+        };
+        *count < most
+            && *highest <= vm.spec.demand.priority
+            && datastores_of_vm(vm).iter().all(is_free)
+    }
+
+    /// When all that it names are ready; `None` while that is not known.
+    fn ready_at(&self, vm: &ContainerVm) -> Option<Timestamp> {
+        let after = Care::of(&vm.spec).after;
+        after.iter().try_fold(self.time, |latest, one| Some(latest.max(self.ready(vm, one)?)))
+    }
+
+    fn ready(&self, vm: &ContainerVm, dependency: &Dependency) -> Option<Timestamp> {
+        let other = self.container_named(vm.endpoint(), &dependency.name);
+        let Some(other) = other.filter(|other| other.id != vm.id) else { return Some(self.time) };
+        if self.is_recovering(other.id) {
+            return None;
+        }
+        // What is down on purpose is not waited for.
+        let VmState::Running { host, started_at, .. } = other.state else { return Some(self.time) };
+        // It may be the next to be fenced.
+        if self.incident_of(host).is_some() {
+            return None;
+        }
+        match dependency.readiness {
+            Readiness::Healthy => {
+                other.health.is_none_or(|health| health == Health::Healthy).then_some(self.time)
+            }
+            // Its start is by its host's clock, which may be ahead.
+            Readiness::Started { seconds } => {
+                Some(Timestamp(started_at.min(self.time).0 + u64::from(seconds) * 1000))
+            }
+        }
+    }
+}

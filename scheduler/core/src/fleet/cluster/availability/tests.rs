@@ -1,0 +1,351 @@
+//! What becomes of container VMs on hosts that are lost.
+
+use crate::assignment::assignment_for;
+use crate::fleet::Fleet;
+use crate::fleet::testing::*;
+use berth_model::availability::{AvailabilityPolicy, Fate, Finding, Hindrance, Milestone, Proof};
+use berth_model::command::{CommandBody, Decision};
+use berth_model::{ContainerSpec, Demand, Epoch, Fact, Health, HealthCheck, Timestamp, Want};
+
+const RESTARTING: Option<Fate> = Some(Fate::Restarting { failures: 0 });
+
+fn set_policy(cell: &mut Cell, policy: AvailabilityPolicy) {
+    cell.apply(CommandBody::SetAvailability { cluster: CLUSTER, policy: Box::new(policy) })
+        .unwrap();
+}
+
+fn hindrance(cell: &Cell, incident: u64, n: u8) -> Option<Hindrance> {
+    let fleet = &cell.fleet;
+    fleet.rescue(fleet.incident(incident).unwrap(), fleet.container(vm_id(n)).unwrap()).err()
+}
+
+/// Places one that waits.
+fn place(cell: &mut Cell, n: u8, host: u8) -> Epoch {
+    let epoch = cell.fleet.incarnation().epoch_after(cell.fleet.container(vm_id(n)).unwrap().epoch);
+    cell.place(n, Decision::Host { host: host_id(host), epoch }).unwrap();
+    epoch
+}
+
+fn restart(cell: &mut Cell, n: u8, host: u8) -> Epoch {
+    let epoch = place(cell, n, host);
+    cell.started(n, host, epoch);
+    epoch
+}
+
+fn let_pass(cell: &mut Cell, ms: u64) {
+    cell.time += ms;
+    cell.apply(CommandBody::Release { ids: Vec::new() }).unwrap();
+}
+
+fn want(cell: &Cell, host: u8, n: u8) -> Option<Want> {
+    assignment_for(&cell.fleet, host_id(host)).vms.remove(&vm_id(n)).map(|order| order.want)
+}
+
+#[test]
+fn what_a_dead_host_ran_is_started_elsewhere_and_the_incident_says_when() {
+    let mut cell = Cell::guarded(3);
+    cell.run(1, 1);
+    let incident = cell.fence(1, Finding::Dead);
+    assert_eq!((cell.state_name(1), cell.fate(1)), ("running", Some(Fate::Fenced)));
+    let proof = Proof::LeaseEnded(store_id(100));
+    cell.confirm(incident, proof);
+    assert_eq!((cell.state_name(1), cell.fate(1)), ("waiting", RESTARTING));
+    assert_eq!(want(&cell, 1, 1), None);
+    let again = Fleet::decode(&cell.fleet.encode()).unwrap();
+    assert_eq!(
+        (again.state_hash(), again.is_recovering(vm_id(1))),
+        (cell.fleet.state_hash(), true)
+    );
+    restart(&mut cell, 1, 2);
+    assert_eq!(cell.fate(1), Some(Fate::Restarted { host: host_id(2) }));
+    cell.returns(1);
+    let incident = cell.fleet.incident(incident).unwrap();
+    let timeline: Vec<Milestone> = incident.timeline.iter().map(|(_, what)| *what).collect();
+    let expected = [
+        Milestone::Found(Finding::Suspect),
+        Milestone::Found(Finding::Dead),
+        Milestone::Fenced { runs: 1 },
+        Milestone::Proved { proof, runs: 1 },
+        Milestone::Recovered,
+        Milestone::Returned,
+    ];
+    assert_eq!((timeline, incident.is_open()), (expected.to_vec(), false));
+}
+
+#[test]
+fn an_exactly_one_waits_for_the_lease_where_its_disks_are() {
+    let mut cell = Cell::guarded(3);
+    cell.run_labelled(1, 1, 100, "berth.ha=exactly-one");
+    cell.run(2, 1);
+    let incident = cell.fence(1, Finding::Dead);
+    for proof in [Proof::Timer, Proof::LeaseEnded(store_id(101)), Proof::Reported] {
+        cell.confirm(incident, proof);
+        assert_eq!([cell.state_name(1), cell.state_name(2)], ["running", "waiting"]);
+    }
+    cell.confirm(incident, Proof::LeaseEnded(store_id(100)));
+    assert_eq!(cell.state_name(1), "waiting");
+}
+
+#[test]
+fn what_may_run_or_has_nowhere_to_go_is_left_and_says_why() {
+    let mut cell = Cell::guarded(3);
+    cell.run_labelled(1, 1, 100, "berth.ha=off");
+    cell.run_labelled(2, 1, 101, "berth.ha.delta=kept");
+    cell.run_labelled(3, 1, 100, "berth.ha=exactly-one");
+    cell.run_labelled(4, 1, 100, "berth.ha.isolation=leave");
+    cell.create_volume(new_volume(1, 101)).unwrap();
+    cell.create_spec(5, 100, mounting(&[(1, true)]));
+    cell.run(5, 1);
+    let check = |cell: &mut Cell, finding, n| {
+        let incident = cell.silence(1);
+        cell.apply(CommandBody::JudgeHost { incident, finding, evidence: Vec::new() }).unwrap();
+        hindrance(cell, incident, n)
+    };
+    assert_eq!(check(&mut cell, Finding::AgentDown, 4), Some(Hindrance::HostLives));
+    assert_eq!(check(&mut cell, Finding::Partitioned, 4), Some(Hindrance::HostLives));
+    assert_eq!(check(&mut cell, Finding::Dead, 1), Some(Hindrance::Off));
+    assert_eq!(check(&mut cell, Finding::Dead, 2), Some(Hindrance::DeltaLost));
+    assert_eq!(check(&mut cell, Finding::Unheard, 3), Some(Hindrance::NoProof));
+    assert_eq!(check(&mut cell, Finding::Unheard, 5), Some(Hindrance::VolumeLost));
+    assert_eq!(check(&mut cell, Finding::Isolated, 3), None);
+    assert_eq!(check(&mut cell, Finding::Isolated, 4), Some(Hindrance::Leave));
+    assert_eq!(check(&mut cell, Finding::Isolated, 5), Some(Hindrance::VolumeLost));
+}
+
+#[test]
+fn a_fenced_run_ends_also_if_its_host_returns_and_then_runs_again() {
+    let mut cell = Cell::guarded(3);
+    let epoch = cell.run(1, 1);
+    cell.fence(1, Finding::Isolated);
+    cell.returns(1);
+    let Some(Want::Stop { order, .. }) = want(&cell, 1, 1) else { panic!("it is to end") };
+    assert_eq!((order.signal, order.grace_seconds), (15, Some(10)));
+    cell.exited(1, 1, epoch, 143);
+    assert_eq!((cell.state_name(1), cell.fate(1)), ("waiting", RESTARTING));
+}
+
+#[test]
+fn what_was_to_end_has_ended_with_its_host() {
+    let mut cell = Cell::guarded(3);
+    cell.run(1, 1);
+    cell.run(2, 1);
+    cell.create_spec(3, 100, ContainerSpec { auto_remove: true, ..spec(demand()) });
+    cell.run(3, 1);
+    cell.apply(CommandBody::StopContainer { id: vm_id(1), order: None }).unwrap();
+    cell.apply(CommandBody::RemoveContainer { id: vm_id(2), force: true }).unwrap();
+    cell.lose(1);
+    assert_eq!([1, 2, 3].map(|n| cell.fate(n)), [Some(Fate::Ended); 3]);
+    assert_eq!(cell.state_name(1), "exited");
+    assert_eq!([2, 3].map(|n| want(&cell, 2, n)), [Some(Want::Discard), Some(Want::Discard)]);
+}
+
+#[test]
+fn a_delta_that_was_lost_is_replaced_and_discarded_when_its_host_is_back() {
+    let mut cell = Cell::guarded(3);
+    let old = cell.run_labelled(1, 1, 101, "");
+    let incident = cell.fence(1, Finding::Unheard);
+    cell.confirm(incident, Proof::Timer);
+    assert_eq!(cell.fleet.container(vm_id(1)).unwrap().datastore, Some(store_id(100)));
+    restart(&mut cell, 1, 2);
+    cell.returns(1);
+    assert_eq!(assignment_for(&cell.fleet, host_id(1)).vms[&vm_id(1)].datastore, store_id(101));
+    assert_eq!(want(&cell, 1, 1), Some(Want::Discard));
+    let ended = Timestamp(cell.time);
+    cell.exited(1, 1, old, 137);
+    cell.discarded(1, 1);
+    assert_eq!((want(&cell, 1, 1), cell.state_name(1)), (None, "running"));
+    let (_, casualty) = cell.fleet.last_loss_of(vm_id(1)).unwrap();
+    assert_eq!((casualty.fresh_delta, casualty.overlapped_until), (true, Some(ended)));
+}
+
+#[test]
+fn higher_priorities_start_first_and_only_so_many_at_once() {
+    let mut cell = Cell::guarded(3);
+    set_policy(&mut cell, AvailabilityPolicy { restarts_per_host: 1, ..Default::default() });
+    for (n, priority) in [(1, 0), (2, 0), (3, 0), (4, 10)] {
+        cell.create(n, 100, Demand { priority, ..demand() });
+        cell.run(n, 1);
+    }
+    let waiting =
+        |cell: &Cell| (1..=4).filter(|n| cell.state_name(*n) == "waiting").collect::<Vec<u8>>();
+    cell.lose(1);
+    assert_eq!(waiting(&cell), [4]);
+    restart(&mut cell, 4, 2);
+    assert_eq!(waiting(&cell), [1, 2]);
+    cell.apply(CommandBody::StopContainer { id: vm_id(3), order: None }).unwrap();
+    restart(&mut cell, 1, 2);
+    assert_eq!((waiting(&cell), cell.fate(3)), (vec![2], Some(Fate::Ended)));
+}
+
+#[test]
+fn what_names_others_waits_until_they_are_ready_but_not_for_ever() {
+    let mut cell = Cell::guarded(3);
+    let health = Some(Box::new(HealthCheck {
+        command: vec!["true".to_owned()],
+        interval_ms: 1000,
+        timeout_ms: 1000,
+        start_period_ms: 0,
+        start_interval_ms: 1000,
+        retries: 3,
+    }));
+    cell.create_spec(1, 100, ContainerSpec { health, ..spec(demand()) });
+    cell.run(1, 1);
+    cell.run_labelled(2, 1, 100, "berth.ha.after=vm-1:healthy");
+    cell.run_labelled(3, 1, 100, "berth.ha.after=vm-1:30s");
+    cell.run_labelled(4, 1, 100, "berth.ha.after=vm-5");
+    cell.run_labelled(5, 1, 100, "berth.ha.after=vm-4");
+    let waiting =
+        |cell: &Cell| (1..=5).filter(|n| cell.state_name(*n) == "waiting").collect::<Vec<u8>>();
+    cell.lose(1);
+    assert_eq!(waiting(&cell), [1]);
+    let epoch = restart(&mut cell, 1, 2);
+    assert_eq!(waiting(&cell), [0_u8; 0]);
+    cell.observe(2, Fact::VmChecked { container: vm_id(1), epoch, health: Health::Healthy });
+    assert_eq!(waiting(&cell), [2]);
+    let_pass(&mut cell, 30_000);
+    assert_eq!(waiting(&cell), [2, 3]);
+    let_pass(&mut cell, 600_000);
+    assert_eq!(waiting(&cell), [2, 3, 4, 5]);
+}
+
+#[test]
+fn a_restart_that_finds_its_disk_locked_is_tried_again() {
+    let mut cell = Cell::guarded(3);
+    cell.run(1, 1);
+    cell.lose(1);
+    for failures in 1..=30 {
+        let (container, epoch) = (vm_id(1), place(&mut cell, 1, 2));
+        let finished_at = Timestamp(cell.time);
+        cell.observe(2, Fact::VmStartFailed { container, epoch, exit: exit(128), finished_at });
+        assert_eq!(cell.fate(1), Some(Fate::Restarting { failures }));
+        let_pass(&mut cell, 5000);
+    }
+    restart(&mut cell, 1, 2);
+    assert!(!cell.fleet.is_recovering(vm_id(1)));
+}
+
+#[test]
+fn two_of_three_hosts_at_once_move_nothing_until_an_operator_says_so() {
+    let mut cell = Cell::guarded(3);
+    cell.run(1, 1);
+    cell.silence(2);
+    assert!(!cell.fleet.is_braked(CLUSTER));
+    let incident = cell.fence(1, Finding::Dead);
+    assert_eq!((cell.fleet.is_braked(CLUSTER), cell.fate(1)), (true, None));
+    cell.apply(CommandBody::ReleaseBrake { cluster: CLUSTER }).unwrap();
+    cell.apply(CommandBody::FenceHost { incident }).unwrap();
+    assert_eq!(cell.fate(1), Some(Fate::Fenced));
+}
+
+#[test]
+fn the_brake_counts_a_minute_and_lets_go_when_hosts_return() {
+    let check = |hosts, lost, apart_ms| {
+        let mut cell = Cell::guarded(hosts);
+        for host in 1..=lost {
+            cell.silence(host);
+            cell.time += apart_ms;
+        }
+        let braked = cell.fleet.is_braked(CLUSTER);
+        cell.returns(1);
+        assert!(!cell.fleet.is_braked(CLUSTER));
+        braked
+    };
+    assert_eq!(
+        [check(1, 1, 0), check(2, 1, 0), check(3, 2, 0), check(3, 2, 61_000)],
+        [false, false, true, false]
+    );
+    assert_eq!(
+        [check(12, 5, 0), check(12, 6, 0), check(40, 8, 0), check(40, 9, 0)],
+        [false, true, false, true]
+    );
+}
+
+#[test]
+fn a_cluster_that_is_disarmed_is_fenced_only_by_an_operator() {
+    let mut cell = Cell::guarded(3);
+    set_policy(&mut cell, AvailabilityPolicy { armed: false, ..Default::default() });
+    cell.run_labelled(1, 1, 100, "berth.ha=exactly-one");
+    let incident = cell.fence(1, Finding::Dead);
+    assert_eq!(cell.fate(1), None);
+    cell.apply(CommandBody::DeclareDead { incident, proof: Proof::Timer }).unwrap_err();
+    cell.apply(CommandBody::DeclareDead { incident, proof: Proof::Operator }).unwrap();
+    assert_eq!(cell.fate(1), RESTARTING);
+    cell.returns(1);
+    cell.apply(CommandBody::DeclareDead { incident, proof: Proof::Operator }).unwrap_err();
+}
+
+#[test]
+fn a_label_that_means_nothing_is_refused_by_name() {
+    let mut cell = Cell::guarded(1);
+    let mut check = |text| {
+        let spec = ContainerSpec { labels: labels(text), ..spec(demand()) };
+        cell.apply(new_container(1, spec)).unwrap_err().to_string()
+    };
+    assert!(check("berth.ha=twice").contains("exactly-one, at-least-one or off"));
+    assert!(check("berth.ha.afterr=db").contains("berth.ha.afterr"));
+    assert!(check("berth.ha.restarts=-1").contains("0 to 100"));
+}
+
+#[test]
+fn one_that_asks_for_it_is_restarted_when_it_is_unhealthy() {
+    let mut cell = Cell::guarded(1);
+    let epoch = cell.run_labelled(1, 1, 100, "berth.ha.unhealthy=restart");
+    cell.observe(1, Fact::VmChecked { container: vm_id(1), epoch, health: Health::Unhealthy });
+    assert!(matches!(want(&cell, 1, 1), Some(Want::Stop { .. })));
+    cell.exited(1, 1, epoch, 143);
+    assert_eq!(cell.state_name(1), "waiting");
+}
+
+#[test]
+fn a_leftover_never_ends_what_runs_on_its_host_again() {
+    let mut cell = Cell::guarded(3);
+    cell.run_labelled(1, 1, 101, "");
+    cell.lose(1);
+    cell.returns(1);
+    let epoch = restart(&mut cell, 1, 1);
+    assert!(matches!(want(&cell, 1, 1), Some(Want::Run(_))));
+    cell.exited(1, 1, epoch, 0);
+    cell.apply(CommandBody::RemoveContainer { id: vm_id(1), force: false }).unwrap();
+    let discarded_on = |host| assignment_for(&cell.fleet, host_id(host)).vms[&vm_id(1)].datastore;
+    assert_eq!([1, 2].map(discarded_on), [store_id(101), store_id(100)]);
+}
+
+#[test]
+fn hosts_that_are_off_for_maintenance_keep_no_brake_on() {
+    let mut cell = Cell::guarded(20);
+    for host in 1..=6 {
+        cell.apply(CommandBody::SetMaintenance { host: host_id(host), maintenance: true }).unwrap();
+        cell.silence(host);
+    }
+    assert!(!cell.fleet.is_braked(CLUSTER));
+    for host in 7..=12 {
+        cell.silence(host);
+    }
+    assert!(cell.fleet.is_braked(CLUSTER));
+    cell.returns(7);
+    assert!(!cell.fleet.is_braked(CLUSTER));
+}
+
+#[test]
+fn a_host_that_was_silent_before_an_upgrade_has_an_incident_afterwards() {
+    let mut cell = Cell::shared(2);
+    cell.apply(CommandBody::HostSilent { host: host_id(1) }).unwrap();
+    assert_eq!(cell.fleet.incidents().count(), 0);
+    cell.raise_level(berth_model::FeatureLevel::AVAILABILITY);
+    assert!(cell.fleet.incident_of(host_id(1)).is_some());
+}
+
+#[test]
+fn the_overlap_of_one_that_was_given_up_on_its_way_is_told_by_its_target() {
+    let mut cell = Cell::mobile(5);
+    let old = cell.run_under(1, 1, "");
+    cell.apply(migrate(&[(1, 2)], berth_model::mobility::Manner::Live)).unwrap();
+    cell.silence(2);
+    cell.lose(1);
+    restart(&mut cell, 1, 3);
+    let overlap = |cell: &Cell| cell.fleet.last_loss_of(vm_id(1)).unwrap().1.overlapped_until;
+    cell.exited(1, 4, old, 137);
+    assert_eq!(overlap(&cell), None);
+    cell.exited(1, 2, old, 137);
+    assert!(overlap(&cell).is_some());
+}

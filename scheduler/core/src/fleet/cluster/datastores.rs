@@ -1,0 +1,309 @@
+//! Datastores exist because a node said that its host reaches them.
+//!
+//! Promises: `hosts` of a datastore and `facts.datastores` of hosts say the same. Does not: forget
+//! a datastore by itself when no host reaches it any more; disks may still be charged there.
+
+use crate::fleet::container::happenings::is_told_gone;
+use crate::fleet::container::removal::is_connected;
+use crate::fleet::indexes::disks_of;
+use crate::fleet::names::{check_name, taken};
+use crate::fleet::volume::jobs::called;
+use crate::fleet::{At, Fleet, hash};
+use berth_model::availability::Locks;
+use berth_model::change::{Answer, Change};
+use berth_model::cluster::host::DatastoreFacts;
+use berth_model::event::{Subject, What};
+use berth_model::rejection::NameKind;
+use berth_model::volume::StorePlace;
+use berth_model::{
+    Bytes, ContainerVm, Datastore, DatastoreId, DatastoreTrouble, EndpointId, FeatureLevel, Host,
+    HostId, Refusal, Rejection, Reservation, Volume, VolumeId, VolumeState,
+};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+/// Hosts that an alarm names of each trouble.
+const NAMED_MAX: usize = 4;
+
+/// What connected hosts find wrong, by the name of the datastore; the hosts by theirs.
+pub type DatastoreTroubles<'a> = BTreeMap<&'a str, BTreeMap<DatastoreTrouble, BTreeSet<&'a str>>>;
+
+impl Fleet {
+    /// Looks at every host: to be asked once for all datastores. What a silent host found is left out.
+    pub fn datastore_troubles(&self) -> DatastoreTroubles<'_> {
+        let mut troubles: DatastoreTroubles<'_> = BTreeMap::new();
+        for host in self.hosts().filter(|host| is_connected(&host.state)) {
+            for (datastore, trouble) in host.facts.datastore_troubles() {
+                let found = troubles.entry(datastore).or_default();
+                found.entry(trouble).or_default().insert(&host.facts.name);
+            }
+        }
+        troubles
+    }
+
+    /// What an operator should see to: hosts that cannot use it or find it slow, locks that do not hold,
+    /// little space, or more promised than may be.
+    pub fn datastore_alarm(
+        &self,
+        datastore: &Datastore,
+        troubles: &DatastoreTroubles<'_>,
+    ) -> Option<String> {
+        let found = troubles.get(datastore.name.as_str()).map(told);
+        if datastore.hosts.is_empty() {
+            let found = found.map_or_else(String::new, |found| format!(": {found}"));
+            return Some(format!("no host reaches it{found}"));
+        }
+        let is_broken = self.locks_of(datastore).are_broken();
+        let locks = is_broken.then(|| "its locks do not hold across hosts".to_owned());
+        let alarms: Vec<String> =
+            [found, locks, self.space_alarm(datastore)].into_iter().flatten().collect();
+        (!alarms.is_empty()).then(|| alarms.join("; "))
+    }
+
+    /// The worst that connected hosts have found.
+    pub fn locks_of(&self, datastore: &Datastore) -> Locks {
+        let hosts = datastore.hosts.iter().filter_map(|id| self.host(*id));
+        let heard = hosts.filter(|host| is_connected(&host.state));
+        let found = heard.map(|host| Locks::told(&host.facts.labels, &datastore.name));
+        found.fold(Locks::default(), Locks::and)
+    }
+
+    /// Seconds from the loss of a host until its disks there can be opened elsewhere, as far as that is known.
+    /// `None` where there is no other host.
+    pub fn recovery_on(&self, datastore: &Datastore, locks: Locks) -> Option<u32> {
+        let hosts = datastore.hosts.iter().filter_map(|id| self.host(*id));
+        let leases = hosts.map(|host| self.availability_policy(host.cluster).lease_seconds);
+        leases.chain(locks.retention_seconds).max().filter(|_| datastore.hosts.len() > 1)
+    }
+
+    fn space_alarm(&self, datastore: &Datastore) -> Option<String> {
+        let Datastore { capacity, free, charged, .. } = datastore;
+        if free.0 < capacity.0 / 10 {
+            let left = u128::from(free.0) * 100 / u128::from(capacity.0);
+            return Some(format!("{left} % of its space is left"));
+        }
+        let limit = self.limit_by_policy(datastore);
+        (*charged > limit).then(|| format!("{charged} are promised, {limit} may be"))
+    }
+
+    /// Whether the host makes new disks on a datastore that it reaches: not where it finds it slow.
+    pub fn makes_disks(&self, host: &Host, datastore: DatastoreId) -> bool {
+        self.feature_level < FeatureLevel::VOLUMES || !host.facts.finds_slow(datastore)
+    }
+
+    /// Whether any host does. One that no host reaches is not slow.
+    pub fn takes_disks(&self, datastore: &Datastore) -> bool {
+        let mut hosts = datastore.hosts.iter().filter_map(|id| self.host(*id));
+        datastore.hosts.is_empty() || hosts.any(|host| self.makes_disks(host, datastore.id))
+    }
+
+    /// What lies there stays, and is used as before.
+    pub(in crate::fleet) fn set_datastore_maintenance(
+        &mut self,
+        at: At,
+        id: DatastoreId,
+        maintenance: bool,
+    ) -> Answer {
+        let datastore = self.datastores.get_mut(&id).ok_or(Rejection::NoSuchDatastore(id))?;
+        if datastore.maintenance == maintenance {
+            return Ok(Change::Nothing);
+        }
+        let datastore = Arc::make_mut(datastore);
+        self.hash.take(hash::datastore(datastore));
+        datastore.maintenance = maintenance;
+        datastore.meta.modified = at.index;
+        self.hash.add(hash::datastore(datastore));
+        let what = if maintenance {
+            self.hash.add(hash::datastore_shut(id));
+            What::MaintenanceBegan
+        } else {
+            self.hash.take(hash::datastore_shut(id));
+            self.note_opportunity(at.index);
+            What::MaintenanceEnded
+        };
+        self.tell_all(at, Subject::Datastore(id), what);
+        Ok(Change::DatastoreChanged { datastore: id })
+    }
+
+    /// Refuses a new disk where no host would make it.
+    pub(in crate::fleet) fn check_takes_disks(
+        &self,
+        id: DatastoreId,
+        needed: Bytes,
+    ) -> Result<(), Rejection> {
+        if self.datastore(id).is_none_or(|datastore| self.takes_disks(datastore)) {
+            return Ok(());
+        }
+        Err(Rejection::DatastoreRefuses(Refusal::DiskShort { needed, free: Bytes::ZERO }))
+    }
+
+    /// One that is gone for good. What is being removed went with it; copies of images did, too.
+    pub(in crate::fleet) fn forget_datastore(&mut self, at: At, id: DatastoreId) -> Answer {
+        let datastore = self.datastore(id).ok_or(Rejection::NoSuchDatastore(id))?;
+        if let Some(by) = self.needs_datastore(datastore) {
+            return Err(Rejection::InUse { what: format!("datastore {}", datastore.name), by });
+        }
+        self.give_up_removals(at, id);
+        let volumes: Vec<VolumeId> =
+            self.volumes().filter(|volume| went_with(volume, id)).map(|volume| volume.id).collect();
+        volumes.into_iter().for_each(|volume| self.give_up_volume(at, volume, true));
+        self.forget_copies(at, id);
+        if let Some(datastore) = self.datastores.remove(&id) {
+            self.names.datastores.remove(&datastore.name);
+            self.hash.take(hash::datastore(&datastore));
+            self.hash.take(hash::datastore_charge(&datastore));
+            if datastore.maintenance {
+                self.hash.take(hash::datastore_shut(id));
+            }
+        }
+        self.tell_all(at, Subject::Datastore(id), What::Removed);
+        Ok(Change::DatastoreChanged { datastore: id })
+    }
+
+    /// Something that keeps it from being forgotten, in words.
+    fn needs_datastore(&self, datastore: &Datastore) -> Option<String> {
+        let id = datastore.id;
+        if let Some(host) = datastore.hosts.iter().find_map(|id| self.host(*id)) {
+            return Some(format!("host {}, which reaches it", host.facts.name));
+        }
+        if let Some(vm) = self.containers().find(|vm| needs(vm, id)) {
+            return Some(format!("container VM {}", vm.name));
+        }
+        let is_held = |held: &&Reservation| disks_of(held).any(|(at, _)| at == id);
+        if let Some(held) = self.reservations().find(is_held) {
+            return Some(held.id.to_string());
+        }
+        let is_on = |volume: &&Volume| volume.charges().any(|(at, _)| at == id);
+        if let Some(volume) = self.volumes().filter(is_on).find(|volume| !went_with(volume, id)) {
+            let job = volume.work().filter(|_| volume.datastore() != Some(id));
+            let job = job.map_or_else(String::new, |work| format!("the {} of ", work.name()));
+            return Some(format!("{job}volume {}", called(volume)));
+        }
+        let mut images = self.images.values().filter(|image| !image.removed);
+        if let Some(image) = images.find(|image| image.datastores.iter().eq([&id])) {
+            return Some(format!("image {}, which no other datastore has", image.id.short()));
+        }
+        let named = self.volume_stores.iter().find(|(_, store)| match &store.place {
+            StorePlace::Datastore { datastore, .. } => *datastore == id,
+            StorePlace::Class { .. } | StorePlace::Nfs(_) => false,
+        });
+        named.map(|((endpoint, label), _)| {
+            let endpoint = self.endpoint(*endpoint).map_or("", |endpoint| endpoint.name.as_str());
+            format!("volume store {label} of endpoint {endpoint}")
+        })
+    }
+
+    /// Whether these facts can stand beside what the fleet holds.
+    pub(in crate::fleet) fn check_datastores(
+        &self,
+        reached: &BTreeMap<DatastoreId, DatastoreFacts>,
+    ) -> Result<(), Rejection> {
+        let mut names = BTreeSet::new();
+        for (id, facts) in reached {
+            check_name(NameKind::Datastore, &facts.name)?;
+            let holder = self.names.datastores.get(&facts.name);
+            if holder.is_some_and(|holder| holder != id) || !names.insert(&facts.name) {
+                return Err(taken(NameKind::Datastore, &facts.name));
+            }
+        }
+        Ok(())
+    }
+
+    /// Takes over what one host says of the datastores that it reaches.
+    pub(in crate::fleet) fn datastores_seen(
+        &mut self,
+        at: At,
+        host: HostId,
+        before: &BTreeMap<DatastoreId, DatastoreFacts>,
+        reached: &BTreeMap<DatastoreId, DatastoreFacts>,
+    ) {
+        for id in before.keys().filter(|id| !reached.contains_key(*id)) {
+            let Some(datastore) = self.datastores.get_mut(id) else { continue };
+            let datastore = Arc::make_mut(datastore);
+            self.hash.take(hash::datastore(datastore));
+            Arc::make_mut(&mut datastore.hosts).remove(&host);
+            datastore.meta.modified = at.index;
+            self.hash.add(hash::datastore(datastore));
+            self.tell_all(at, Subject::Datastore(*id), What::Changed);
+        }
+        for (id, facts) in reached {
+            self.datastore_seen(at, host, *id, facts);
+        }
+    }
+
+    fn datastore_seen(&mut self, at: At, host: HostId, id: DatastoreId, facts: &DatastoreFacts) {
+        if self.datastores.get(&id).is_some_and(|known| says_the_same(known, host, facts)) {
+            return;
+        }
+        let what = if self.datastores.contains_key(&id) { What::Changed } else { What::Created };
+        let datastore = self.datastores.entry(id).or_insert_with(|| {
+            let datastore = Datastore {
+                id,
+                name: String::new(),
+                capacity: Bytes::ZERO,
+                class: String::new(),
+                free: Bytes::ZERO,
+                charged: Bytes::ZERO,
+                hosts: Arc::default(),
+                maintenance: false,
+                meta: at.meta(EndpointId::SYSTEM, BTreeMap::new()),
+            };
+            self.hash.add(hash::datastore_charge(&datastore));
+            Arc::new(datastore)
+        });
+        // Thousands of hosts may reach it: it is changed where it lies, not copied.
+        let datastore = Arc::make_mut(datastore);
+        if what == What::Changed {
+            self.hash.take(hash::datastore(datastore));
+        }
+        if datastore.name != facts.name {
+            self.names.datastores.remove(&datastore.name);
+            self.names.datastores.insert(facts.name.clone(), id);
+            datastore.name.clone_from(&facts.name);
+        }
+        datastore.capacity = facts.capacity;
+        datastore.class.clone_from(&facts.class);
+        datastore.free = facts.free;
+        if !datastore.hosts.contains(&host) {
+            Arc::make_mut(&mut datastore.hosts).insert(host);
+        }
+        datastore.meta.labels.clone_from(&facts.labels);
+        datastore.meta.modified = at.index;
+        self.hash.add(hash::datastore(datastore));
+        self.tell_all(at, Subject::Datastore(id), what);
+    }
+}
+
+fn says_the_same(known: &Datastore, host: HostId, facts: &DatastoreFacts) -> bool {
+    known.hosts.contains(&host)
+        && known.name == facts.name
+        && known.capacity == facts.capacity
+        && known.class == facts.class
+        && known.free == facts.free
+        && known.meta.labels == facts.labels
+}
+
+/// `h1 finds it read-only; h2, h3 find it slow`; of many hosts the first ones.
+fn told(found: &BTreeMap<DatastoreTrouble, BTreeSet<&str>>) -> String {
+    let told = found.iter().map(|(trouble, hosts)| {
+        let named: Vec<&str> = hosts.iter().copied().take(NAMED_MAX).collect();
+        let named = named.join(", ");
+        match hosts.len() {
+            ..=1 => format!("{named} finds it {trouble}"),
+            2..=NAMED_MAX => format!("{named} find it {trouble}"),
+            many => format!("{named} and {} more find it {trouble}", many - NAMED_MAX),
+        }
+    });
+    told.collect::<Vec<String>>().join("; ")
+}
+
+/// Whether the container VM has files there that somebody may want, or is to have them.
+fn needs(vm: &ContainerVm, datastore: DatastoreId) -> bool {
+    let on_it = vm.datastore == Some(datastore) || vm.spec.demand.datastore == Some(datastore);
+    on_it && !is_told_gone(&vm.state)
+}
+
+/// Whether the volume lies there and waits for a node that deletes it.
+fn went_with(volume: &Volume, datastore: DatastoreId) -> bool {
+    volume.state == VolumeState::Removing && volume.datastore() == Some(datastore)
+}

@@ -1,0 +1,196 @@
+//! Hosts: registered by their nodes, silent when nothing was heard of them, in maintenance when an
+//! operator says so.
+//!
+//! Promises: capacity that is lowered is recorded as it is; what is charged above it stays and
+//! nothing new is placed there. Does not: touch what runs on a silent host; `availability` does.
+
+use crate::fleet::admit::{invalid, kept_hosts};
+use crate::fleet::names::{check_name, taken};
+use crate::fleet::{At, Fleet};
+use berth_model::availability::Milestone;
+use berth_model::change::{Answer, Change};
+use berth_model::event::{Subject, What};
+use berth_model::rejection::NameKind;
+use berth_model::{EndpointId, Held, Host, HostFacts, HostId, HostState, Rejection};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+impl Fleet {
+    /// A node registered, or what it says of its host changed.
+    pub(in crate::fleet) fn host_seen(&mut self, at: At, id: HostId, facts: HostFacts) -> Answer {
+        check_name(NameKind::Host, &facts.name)?;
+        if self.names.hosts.get(&facts.name).is_some_and(|holder| *holder != id) {
+            return Err(taken(NameKind::Host, &facts.name));
+        }
+        let Some(cluster) = self.names.clusters.get(&facts.cluster).copied() else {
+            return Err(Rejection::NoSuchCluster(facts.cluster));
+        };
+        self.check_datastores(&facts.datastores)?;
+        self.check_switch(id, &facts)?;
+        self.check_joining_cpu(id, cluster, &facts)?;
+
+        let before = self.hosts.get(&id).cloned();
+        let connected = match before.as_ref().map(|host| &host.state) {
+            Some(state @ HostState::Connected { .. }) => Some(state.clone()),
+            Some(HostState::Silent { .. }) | None => None,
+        };
+        if let Some(before) = &before
+            && connected.is_some()
+            && *before.facts == facts
+            && before.cluster == cluster
+        {
+            return Ok(Change::Nothing);
+        }
+        let old_cpu = before.as_ref().map(|host| (host.cluster, host.facts.cpu_level()));
+        let is_other_cpu = old_cpu != Some((cluster, facts.cpu_level()));
+        let old_datastores =
+            before.as_ref().map_or_else(BTreeMap::new, |host| host.facts.datastores.clone());
+        self.datastores_seen(at, id, &old_datastores, &facts.datastores);
+        if let Some(before) = &before {
+            self.names.hosts.remove(&before.facts.name);
+        }
+        self.names.hosts.insert(facts.name.clone(), id);
+        let told = match (&before, &connected) {
+            (None, _) => What::Created,
+            (Some(_), None) => What::HostConnected,
+            (Some(_), Some(_)) => What::Changed,
+        };
+        let mut host = match before {
+            Some(before) => Host::clone(&before),
+            None => Host {
+                id,
+                cluster,
+                state: HostState::Connected { since: at.time },
+                maintenance: false,
+                facts: Arc::new(facts.clone()),
+                held: Held::default(),
+                row: 0,
+                // Its labels are those of its facts.
+                meta: at.meta(EndpointId::SYSTEM, BTreeMap::new()),
+            },
+        };
+        host.cluster = cluster;
+        host.state = connected.unwrap_or(HostState::Connected { since: at.time });
+        host.meta.modified = at.index;
+        host.facts = Arc::new(facts);
+        let switch = self.indexes.switches.get(&id).copied();
+        self.put_host(host);
+        if self.indexes.switches.get(&id).copied() != switch {
+            self.announce_host(id);
+        }
+        if told == What::Created {
+            self.await_new_host(id);
+        }
+        self.topology_changed();
+        self.mark_host(id, at.index);
+        self.note_opportunity(at.index);
+        self.tell_all(at, Subject::Host(id), told);
+        if is_other_cpu {
+            self.host_cpu_changed(at, id);
+        }
+        if let Some((left, _)) = old_cpu.filter(|(left, _)| *left != cluster) {
+            self.raise_cpu_level(at, left);
+        }
+        self.end_silence(at, id, Milestone::Returned);
+        self.note_cut(at, id);
+        self.evict_removals(at, id);
+        self.house_removals(at);
+        self.end_shutdown(at, id, told == What::HostConnected);
+        Ok(Change::HostChanged { host: id })
+    }
+
+    /// Nothing was heard of a host past the timer. What runs there is left alone until more is known.
+    pub(in crate::fleet) fn host_silent(&mut self, at: At, id: HostId) -> Answer {
+        let Some(before) = self.hosts.get(&id) else { return Err(Rejection::NoSuchHost) };
+        match before.state {
+            HostState::Silent { .. } => Ok(Change::Nothing),
+            HostState::Connected { .. } => {
+                let mut host = Host::clone(before);
+                host.state = HostState::Silent { since: at.time };
+                host.meta.modified = at.index;
+                self.put_host(host);
+                self.mark_host(id, at.index);
+                self.note_opportunity_of_failover(at, id);
+                self.tell_all(at, Subject::Host(id), What::HostSilent);
+                self.cancel_migrations_at(at, id);
+                self.open_incident(at, id);
+                self.evict_removals(at, id);
+                Ok(Change::HostChanged { host: id })
+            }
+        }
+    }
+
+    pub(in crate::fleet) fn set_maintenance(
+        &mut self,
+        at: At,
+        id: HostId,
+        maintenance: bool,
+    ) -> Answer {
+        let Some(before) = self.hosts.get(&id) else { return Err(Rejection::NoSuchHost) };
+        if before.maintenance == maintenance {
+            return Ok(Change::Nothing);
+        }
+        if let Some(rule) = self.cpu_mismatch(before).filter(|_| !maintenance) {
+            return Err(invalid("host to put into service", &before.facts.name, &rule));
+        }
+        let mut host = Host::clone(before);
+        host.maintenance = maintenance;
+        host.meta.modified = at.index;
+        self.put_host(host);
+        if !maintenance {
+            self.end_drain(id);
+            self.note_opportunity(at.index);
+        }
+        let what = if maintenance { What::MaintenanceBegan } else { What::MaintenanceEnded };
+        self.tell_all(at, Subject::Host(id), what);
+        Ok(Change::HostChanged { host: id })
+    }
+
+    /// A host is given up. Its datastores stay: others may reach them, and disks may lie there.
+    pub(in crate::fleet) fn remove_host(&mut self, at: At, id: HostId) -> Answer {
+        let Some(host) = self.hosts.get(&id).cloned() else { return Err(Rejection::NoSuchHost) };
+        let what = format!("host {}", host.facts.name);
+        if let HostState::Connected { .. } = host.state {
+            return Err(Rejection::InUse { what, by: "its node, which is connected".to_owned() });
+        }
+        if let Some(by) = self.held_on(id) {
+            return Err(Rejection::InUse { what, by });
+        }
+        let cluster = self.cluster(host.cluster);
+        let kept = cluster.and_then(|cluster| kept_hosts(&cluster.policy.admission));
+        if kept.is_some_and(|kept| kept.contains(&id)) {
+            let by = "the cluster's policy, which keeps it for failover".to_owned();
+            return Err(Rejection::InUse { what, by });
+        }
+        self.datastores_seen(at, id, &host.facts.datastores, &BTreeMap::new());
+        self.names.hosts.remove(&host.facts.name);
+        self.take_host(&host);
+        if host.facts.cpu_level().is_some() {
+            self.raise_cpu_level(at, host.cluster);
+        }
+        self.forget_drain(id);
+        self.end_silence(at, id, Milestone::Removed);
+        self.forget_leftovers(at, id);
+        self.roll_answered(at, id);
+        self.tell_all(at, Subject::Host(id), What::Removed);
+        Ok(Change::HostRemoved { host: id })
+    }
+
+    /// Something on the host that is still to end, in words.
+    fn held_on(&self, id: HostId) -> Option<String> {
+        let vm = self.containers_on(id).next();
+        let vm = vm.or_else(|| self.container(self.migrations_to(id).next()?.container));
+        vm.map(|vm| format!("container VM {}", vm.name)).or_else(|| {
+            let held = self.reservations_on(id).next();
+            held.map(|held| held.id.to_string())
+        })
+    }
+
+    /// With a host lost, those that were kept for it take what was refused.
+    fn note_opportunity_of_failover(&mut self, at: At, lost: HostId) {
+        let cluster = self.host(lost).and_then(|host| self.cluster(host.cluster));
+        if cluster.is_some_and(|cluster| kept_hosts(&cluster.policy.admission).is_some()) {
+            self.note_opportunity(at.index);
+        }
+    }
+}

@@ -1,0 +1,64 @@
+//! Who placed last in each cluster that keeps room for restarts.
+//!
+//! Whether everything would find a place after a loss depends on the whole cluster, too much to
+//! compute at apply; planners do it when they decide. Each counts what it decided itself and what
+//! the fleet shows. So two that decide at once could each keep the promise and break it together:
+//! the second to arrive is refused as overtaken, and decides again on what it sees by then.
+//!
+//! Promises: in such a cluster nothing is taken that was decided without knowing of all that other
+//! planners had placed there. Does not: look at clusters that keep nothing, nor at what leaves.
+
+use crate::fleet::{Fleet, hash};
+use berth_model::command::Planned;
+use berth_model::{Admission, ClusterId, HostId, Rejection};
+use serde::{Deserialize, Serialize};
+
+/// The last placement in a cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(in crate::fleet) struct Promise {
+    pub planner: u64,
+    pub index: u64,
+}
+
+impl Fleet {
+    /// Takes note of a placement on `host`, unless another planner was quicker.
+    pub(in crate::fleet) fn promise(
+        &mut self,
+        planned: Planned,
+        host: HostId,
+    ) -> Result<(), Rejection> {
+        let Some(cluster) = self.promising(host) else { return Ok(()) };
+        let last = self.promises.get(&cluster).copied();
+        if last.is_some_and(|last| last.planner != planned.by && last.index > planned.at) {
+            return Err(Rejection::Overtaken { cluster });
+        }
+        let promise = Promise { planner: planned.by, index: self.index };
+        if last != Some(promise) {
+            self.put_promise(cluster, Some(promise));
+        }
+        Ok(())
+    }
+
+    /// Puts another promise in place of a cluster's, or none.
+    pub(in crate::fleet) fn put_promise(&mut self, cluster: ClusterId, promise: Option<Promise>) {
+        let before = match promise {
+            Some(promise) => {
+                self.hash.add(hash::kept(&(cluster, promise)));
+                self.promises.insert(cluster, promise)
+            }
+            None => self.promises.remove(&cluster),
+        };
+        if let Some(before) = before {
+            self.hash.take(hash::kept(&(cluster, before)));
+        }
+    }
+
+    /// The cluster of a host, if what it keeps depends on all that is placed in it.
+    fn promising(&self, host: HostId) -> Option<ClusterId> {
+        let cluster = self.cluster(self.host(host)?.cluster)?;
+        match cluster.policy.admission {
+            Admission::HostFailures { .. } | Admission::Slots { .. } => Some(cluster.id),
+            Admission::Off | Admission::Percentage { .. } | Admission::FailoverHosts { .. } => None,
+        }
+    }
+}

@@ -1,0 +1,212 @@
+//! Image records: which endpoint sees which image, under which references, and where its bytes are.
+//!
+//! Promises: a reference leads to one image an endpoint; recording and tagging take it from the image
+//! that held it. An image that its endpoint removed stays, unseen, as long as there are container VMs
+//! of it: whoever collects what nobody needs any more asks [`Fleet::needed_images`]. Does not: hold
+//! bytes, nor check that they are there: the node that loaded them said so.
+
+use crate::fleet::names::check_reference;
+use crate::fleet::{At, Fleet, hash};
+use berth_model::change::{Answer, Change};
+use berth_model::command::{NewImage, RemovedImage};
+use berth_model::event::{Subject, What};
+use berth_model::{
+    ContainerVm, DatastoreId, EndpointId, Image, ImageId, Rejection, Timestamp, VmState,
+};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+impl Fleet {
+    pub(in crate::fleet) fn record_image(&mut self, at: At, new: NewImage) -> Answer {
+        let endpoint = at.endpoint;
+        if endpoint != EndpointId::SYSTEM && !self.endpoints.contains_key(&endpoint) {
+            return Err(Rejection::NoSuchEndpoint);
+        }
+        if !self.datastores.contains_key(&new.datastore) {
+            return Err(Rejection::NoSuchDatastore(new.datastore));
+        }
+        for reference in &new.references {
+            check_reference(reference)?;
+        }
+        let id = new.id;
+        let before = self.images.get(&(id, endpoint)).cloned();
+        let seen = before.as_ref().is_some_and(|before| !before.removed);
+        let mut after = match &before {
+            Some(before) => Image { removed: false, ..Image::clone(before) },
+            None => Image {
+                id,
+                references: BTreeSet::new(),
+                config: new.config,
+                document: new.document,
+                size: new.size,
+                layers: new.layers,
+                datastores: BTreeSet::new(),
+                tagged_at: Timestamp(0),
+                removed: false,
+                meta: at.meta(endpoint, BTreeMap::new()),
+            },
+        };
+        after.datastores.insert(new.datastore);
+        after.references.extend(new.references.iter().cloned());
+        if before.is_some_and(|before| *before == after) {
+            return Ok(Change::Nothing);
+        }
+        for reference in new.references {
+            self.move_reference(at, reference, &after);
+        }
+        after.tagged_at = at.time;
+        after.meta.modified = at.index;
+        let what = if seen { What::Changed } else { What::Created };
+        self.put_image(after);
+        self.tell(at, endpoint, Subject::Image(id), what);
+        self.note_opportunity(at.index);
+        Ok(Change::ImageRecorded { image: id })
+    }
+
+    pub(in crate::fleet) fn tag_image(&mut self, at: At, id: ImageId, reference: String) -> Answer {
+        check_reference(&reference)?;
+        let mut after = self.removable(at.endpoint, id)?;
+        if !after.references.insert(reference.clone()) {
+            return Ok(Change::Nothing);
+        }
+        self.move_reference(at, reference, &after);
+        after.tagged_at = at.time;
+        after.meta.modified = at.index;
+        self.put_image(after);
+        self.tell(at, at.endpoint, Subject::Image(id), What::Changed);
+        Ok(Change::ImageTagged { image: id })
+    }
+
+    pub(in crate::fleet) fn remove_image(&mut self, at: At, removed: RemovedImage) -> Answer {
+        let (endpoint, id) = (at.endpoint, removed.id);
+        let mut after = self.removable(endpoint, id)?;
+        let taken: Vec<String> =
+            removed.references.into_iter().filter(|name| after.references.remove(name)).collect();
+        let whole = removed.whole && after.references.is_empty();
+        let user = self.users_of_image(id, endpoint).find(|vm| !is_leaving(vm));
+        if let Some(user) = user.filter(|_| whole && !removed.force) {
+            let by = format!("container VM {}", user.name);
+            return Err(Rejection::InUse { what: format!("image {id}"), by });
+        }
+        if taken.is_empty() && !whole {
+            return Ok(Change::Nothing);
+        }
+        for reference in taken {
+            self.names.references.remove(&(endpoint, reference));
+        }
+        after.meta.modified = at.index;
+        after.removed = whole;
+        self.put_image(after);
+        let what = if whole { What::Removed } else { What::Changed };
+        self.tell(at, endpoint, Subject::Image(id), what);
+        if whole {
+            self.forget_images(id);
+        }
+        Ok(Change::ImageRemoved { image: id, whole })
+    }
+
+    /// Drops the records of an image that were removed and that no container VM needs any more.
+    pub(in crate::fleet) fn forget_images(&mut self, id: ImageId) {
+        let records = self.images.range((id, EndpointId::SYSTEM)..);
+        let removed: Vec<EndpointId> = records
+            .take_while(|((found, _), _)| *found == id)
+            .filter(|(_, image)| image.removed)
+            .map(|((_, owner), _)| *owner)
+            .collect();
+        for owner in removed {
+            if !self.is_image_used(id, owner)
+                && let Some(image) = self.images.remove(&(id, owner))
+            {
+                self.hash.take(hash::image(&image));
+            }
+        }
+    }
+
+    /// A migration has brought it there.
+    pub(in crate::fleet) fn image_came(
+        &mut self,
+        at: At,
+        owner: EndpointId,
+        id: ImageId,
+        to: DatastoreId,
+    ) {
+        let Some(image) = self.images.get(&(id, owner)) else { return };
+        let mut image = Image::clone(image);
+        if image.datastores.insert(to) {
+            image.meta.modified = at.index;
+            self.put_image(image);
+            self.tell(at, owner, Subject::Image(id), What::Changed);
+        }
+    }
+
+    /// What else lies on a datastore that is gone for good lies elsewhere, too.
+    pub(in crate::fleet) fn forget_copies(&mut self, at: At, datastore: DatastoreId) {
+        let held = self.images.values().filter(|image| image.datastores.contains(&datastore));
+        let held: Vec<Arc<Image>> = held.cloned().collect();
+        for image in held {
+            let mut image = Image::clone(&image);
+            image.datastores.remove(&datastore);
+            image.meta.modified = at.index;
+            let (id, endpoint) = (image.id, image.meta.endpoint);
+            self.put_image(image);
+            self.tell(at, endpoint, Subject::Image(id), What::Changed);
+        }
+    }
+
+    /// Images whose bytes must stay on a datastore: those that any endpoint sees, and those of every
+    /// container VM.
+    pub fn needed_images(&self, datastore: DatastoreId) -> BTreeSet<ImageId> {
+        let recorded =
+            self.images.iter().filter(|(_, image)| image.datastores.contains(&datastore));
+        let used = self.containers().map(|vm| vm.spec.image);
+        recorded.map(|((id, _), _)| *id).chain(used).collect()
+    }
+
+    pub(in crate::fleet) fn is_image_used(&self, id: ImageId, endpoint: EndpointId) -> bool {
+        self.users_of_image(id, endpoint).next().is_some()
+    }
+
+    /// The record of an image that its endpoint sees.
+    fn removable(&self, endpoint: EndpointId, id: ImageId) -> Result<Image, Rejection> {
+        let image = self.images.get(&(id, endpoint)).filter(|image| !image.removed);
+        image.map(|image| Image::clone(image)).ok_or(Rejection::NoSuchImage(id))
+    }
+
+    /// Container VMs that live on one endpoint's record of an image. Those of the system live on
+    /// anybody's.
+    fn users_of_image(
+        &self,
+        id: ImageId,
+        endpoint: EndpointId,
+    ) -> impl Iterator<Item = &ContainerVm> {
+        self.containers().filter(move |vm| {
+            vm.spec.image == id
+                && (vm.endpoint() == endpoint || vm.endpoint() == EndpointId::SYSTEM)
+        })
+    }
+
+    fn move_reference(&mut self, at: At, reference: String, to: &Image) {
+        let endpoint = to.meta.endpoint;
+        let holder = self.names.references.insert((endpoint, reference.clone()), to.id);
+        let Some(holder) = holder.filter(|holder| *holder != to.id) else { return };
+        if let Some(image) = self.images.get(&(holder, endpoint)) {
+            let mut image = Image::clone(image);
+            image.references.remove(&reference);
+            image.meta.modified = at.index;
+            self.put_image(image);
+            self.tell(at, endpoint, Subject::Image(holder), What::Changed);
+        }
+    }
+
+    fn put_image(&mut self, image: Image) {
+        self.hash.add(hash::image(&image));
+        let key = (image.id, image.meta.endpoint);
+        if let Some(before) = self.images.insert(key, Arc::new(image)) {
+            self.hash.take(hash::image(&before));
+        }
+    }
+}
+
+fn is_leaving(vm: &ContainerVm) -> bool {
+    matches!(vm.state, VmState::Removing { .. })
+}

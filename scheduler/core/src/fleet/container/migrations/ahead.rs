@@ -1,0 +1,81 @@
+//! Moves on copies of a fleet, for those who plan them. As in `foresee`, such a copy is made to be asked.
+
+use super::travellers::Traveller;
+use crate::fleet::rules::Way;
+use crate::fleet::{At, Fleet};
+use berth_model::mobility::{Manner, Move, Reason};
+use berth_model::{ContainerId, ContainerVm, EndpointId, HostId, Refusal, Rejection};
+use std::ops::Bound;
+
+impl Fleet {
+    /// What `Migrate` would do.
+    pub(crate) fn foresee_begun(&mut self, moves: &[Move], why: Reason) -> Result<(), Rejection> {
+        self.migrate(self.at_present(), moves, why).map(|_| ())
+    }
+
+    /// As it will be when all that is under way has arrived, or was given up.
+    pub(crate) fn settled(&self) -> Fleet {
+        let (mut fleet, at) = (self.clone(), self.at_present());
+        for open in self.migrations() {
+            if let Some((_, Some(room))) = fleet.take_open(at, open.container)
+                && open.cancelled.is_none()
+            {
+                fleet.take_copies(at, open.container, &open.copies);
+                fleet.put_on(at, open.container, &room);
+            }
+        }
+        fleet
+    }
+
+    /// As it would be after these moves, if they are admitted; limits apart.
+    pub(crate) fn after_moves(&self, moves: &[Move]) -> Result<Fleet, Rejection> {
+        let at = self.at_present();
+        let passages = self.passages(at, moves)?;
+        let mut fleet = self.clone();
+        for passage in passages {
+            fleet.take_copies(at, passage.traveller.vm.id, &passage.copies);
+            fleet.put_on(at, passage.traveller.vm.id, &passage.room);
+        }
+        Ok(fleet)
+    }
+
+    /// Holds room for one that is lifted, after so many others, if the host takes it.
+    pub(crate) fn foresee_room(
+        &mut self,
+        one: &Traveller,
+        way: (HostId, Manner),
+        others: usize,
+    ) -> bool {
+        let room = self.room_for(self.at_present(), one, way, others);
+        room.map(|(room, _)| self.hold(room, &one.matched, 0)).is_ok()
+    }
+
+    /// The required rule that stands against one where it is. The fleet is afterwards as it was.
+    pub(crate) fn rule_against_rest(&mut self, one: &Traveller) -> Option<Refusal> {
+        if one.matched.required.is_empty() {
+            return None;
+        }
+        self.lift(one, Way::Out);
+        let refusal = self.host(one.from).and_then(|host| self.lets_rest(host, one).err());
+        self.lift(one, Way::In);
+        refusal
+    }
+
+    /// Those with a higher id, or all.
+    pub(crate) fn containers_after(
+        &self,
+        id: Option<ContainerId>,
+    ) -> impl Iterator<Item = &ContainerVm> {
+        let range = (id.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded);
+        self.containers.range::<_, ContainerId>(range).map(|(_, vm)| vm.as_ref())
+    }
+
+    /// Differs after each change of hosts, policies or rules.
+    pub(crate) fn topology(&self) -> (u64, u64) {
+        self.indexes.topology
+    }
+
+    fn at_present(&self) -> At {
+        At { index: self.index, time: self.time, endpoint: EndpointId::SYSTEM }
+    }
+}

@@ -1,0 +1,353 @@
+//! `Migrate`: everything is checked again, then room is held and the records are opened.
+//!
+//! Promises: the moves of one command are taken all or none, and judged by how things stand once all of them have
+//! arrived. Limits hold; only those that rules keep together may be more, and then go alone.
+
+use super::super::restarts::PAUSE_UNASKED_MS;
+use super::copies::Stowage;
+use super::travellers::{Traveller, immovable};
+use crate::fleet::admit::{Load, invalid};
+use crate::fleet::container::own_stop;
+use crate::fleet::rules::{Spoken, least};
+use crate::fleet::volume::mounts::datastores_of_vm;
+use crate::fleet::{At, Fleet, hash};
+use berth_model::change::{Answer, Change};
+use berth_model::command::Planned;
+use berth_model::event::{Subject, What};
+use berth_model::migration::{Copies, MigrationNumber};
+use berth_model::mobility::{Cause, Manner, Migration, Move, Obstacle, Reason};
+use berth_model::{
+    ClusterId, ContainerId, ContainerVm, DatastoreId, Demand, Filter, Host, HostId, NumaNodes,
+    Place, PlacementWish, Refusal, Rejection, Reservation, ReservationId, RuleKind, VmState,
+    VolumeId,
+};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+/// A move that was admitted, and the room that it needs.
+pub(super) struct Passage {
+    pub traveller: Traveller,
+    pub manner: Manner,
+    pub room: Reservation,
+    pub copies: Copies,
+}
+
+/// What only so many migrations pass at a time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Gate {
+    Host(HostId),
+    Datastore(DatastoreId),
+    Cluster(ClusterId),
+}
+
+impl Fleet {
+    pub(in crate::fleet) fn migrate(&mut self, at: At, moves: &[Move], reason: Reason) -> Answer {
+        let passages = self.passages(at, moves)?;
+        for Passage { traveller, .. } in &passages {
+            match reason.cause {
+                Cause::Operator | Cause::Drain => {}
+                Cause::Balance | Cause::Rule | Cause::MoveBack => {
+                    if !self.moves_unasked(traveller.cluster) {
+                        return Err(immovable(&traveller.vm, Obstacle::Disarmed));
+                    }
+                }
+                Cause::Found => {
+                    return Err(invalid("cause of a migration", "found", "one to ask for"));
+                }
+            }
+        }
+        self.check_limits(&passages)?;
+        let text = reason.text.chars().take(Reason::TEXT_MAX).collect();
+        let reason = Reason { text, ..reason };
+        let numbers = passages.into_iter().map(|one| self.open_migration(at, one, reason.clone()));
+        Ok(Change::MigrationsBegun { numbers: numbers.collect() })
+    }
+
+    /// Whether anything may move in the cluster that no operator asked for.
+    pub fn moves_unasked(&self, cluster: ClusterId) -> bool {
+        self.availability_policy(cluster).armed && !self.is_braked(cluster)
+    }
+
+    /// Refuses what cannot be done to one that moves; `what` ends a sentence: "be paused".
+    pub(in crate::fleet) fn check_at_rest(
+        &self,
+        vm: &ContainerVm,
+        what: &str,
+    ) -> Result<(), Rejection> {
+        match self.migration_of(vm.id) {
+            Some(_) => Err(Rejection::Migrating { container: vm.name.clone(), what: what.into() }),
+            None => Ok(()),
+        }
+    }
+
+    /// The same for all who have the volume.
+    pub(in crate::fleet) fn check_users_at_rest(&self, id: VolumeId) -> Result<(), Rejection> {
+        let what = "have a volume resized or worked on";
+        self.volume_users(id).try_for_each(|vm| self.check_at_rest(vm, what))
+    }
+
+    /// Checks all but limits.
+    pub(super) fn passages(&self, at: At, moves: &[Move]) -> Result<Vec<Passage>, Rejection> {
+        let named: BTreeSet<ContainerId> = moves.iter().map(|one| one.container).collect();
+        if named.len() != moves.len() || !(1..=Migration::AT_ONCE_MAX).contains(&moves.len()) {
+            let rule = format!("1 to {}, each of another container VM", Migration::AT_ONCE_MAX);
+            return Err(invalid("number of moves", &moves.len().to_string(), &rule));
+        }
+        let leaving = moves.iter().map(|one| self.leaving(at, *one));
+        let mut waiting: Vec<_> = leaving.collect::<Result<_, _>>()?;
+        let mut after = self.lifted(waiting.iter().map(|(traveller, ..)| traveller));
+        let mut passages = Vec::new();
+        while let Some((first, target, manner)) = waiting.first() {
+            // One that is to be near another is admitted only after that one.
+            let is_taken = |(one, target, manner): &(Traveller, HostId, Manner)| {
+                after.room_for(at, one, (*target, *manner), passages.len()).is_ok()
+            };
+            let Some(position) = waiting.iter().position(is_taken) else {
+                after.room_for(at, first, (*target, *manner), passages.len())?;
+                break;
+            };
+            let (traveller, target, manner) = waiting.remove(position);
+            let (room, copies) =
+                after.room_for(at, &traveller, (target, manner), passages.len())?;
+            after.hold(room.clone(), &traveller.matched, 0);
+            passages.push(Passage { traveller, manner, room, copies });
+        }
+        for Passage { traveller, .. } in &passages {
+            let mut rules = traveller.matched.required.iter();
+            if let Some(spoken) = rules.find(|one| self.leaves_behind(&after, one, traveller.from))
+            {
+                let rule = spoken.rule.name.clone();
+                return Err(immovable(&traveller.vm, Obstacle::LeavesBehind { rule }));
+            }
+        }
+        Ok(passages)
+    }
+
+    /// What is asked of one move alone.
+    fn leaving(&self, at: At, one: Move) -> Result<(Traveller, HostId, Manner), Rejection> {
+        let vm = self.touchable(at, one.container)?;
+        let target = self.host(one.to).ok_or(Rejection::NoSuchHost)?;
+        let refuse = |why| immovable(vm, why);
+        self.may_leave(vm).map_err(refuse)?;
+        let traveller = self.traveller(vm.id).ok_or_else(|| refuse(Obstacle::NotRunning))?;
+        if traveller.from == one.to {
+            return Err(refuse(Obstacle::AlreadyThere { host: target.facts.name.clone() }));
+        }
+        if one.manner == Manner::Live {
+            self.is_undisturbed(vm).map_err(refuse)?;
+            self.are_alike(traveller.from, target).map_err(refuse)?;
+        }
+        Ok((traveller, one.to, one.manner))
+    }
+
+    /// What would hold the room of one that is lifted, after so many others of its command.
+    pub(super) fn room_for(
+        &self,
+        at: At,
+        one: &Traveller,
+        (target, manner): (HostId, Manner),
+        others: usize,
+    ) -> Result<(Reservation, Copies), Rejection> {
+        let host = self.host(target).ok_or(Rejection::NoSuchHost)?;
+        let stowage = self.stowage(host, one, manner).map_err(|why| immovable(&one.vm, why))?;
+        let Stowage { copies, disk, disks } = stowage;
+        let id = ReservationId::of_migration(self.migrations.begun + 1 + others as u64);
+        if self.reservation(id).is_some() {
+            return Err(Rejection::OtherReservation(id));
+        }
+        // Its disks are charged already, but for copies. Pinned, no restart plan moves it; of this priority, nothing
+        // displaces it.
+        let demand = Demand {
+            disk,
+            disks,
+            datastore: None,
+            host: Some(target),
+            priority: Demand::PRIORITY_MAX,
+            ..one.demand.clone()
+        };
+        let numa = self.choose_numa(host, &demand).unwrap_or(NumaNodes::NONE);
+        let mark = BTreeMap::from([(Reservation::MIGRATION_OF.to_owned(), one.vm.id.to_string())]);
+        let disks = copies.volumes.iter().map(|(_, datastore)| *datastore).collect();
+        let room = Reservation {
+            id,
+            charge: demand.charge(host.facts.vm_overhead),
+            wish: Arc::new(PlacementWish { demand, labels: one.vm.labels().clone() }),
+            gang: None,
+            place: Place { host: target, numa, delta: copies.delta, disks },
+            expires_at: None,
+            meta: at.meta(one.vm.endpoint(), mark),
+        };
+        Ok((room, copies))
+    }
+
+    /// Whether the host takes one that is lifted, and what it gets of its disks.
+    fn stowage(&self, host: &Host, one: &Traveller, manner: Manner) -> Result<Stowage, Obstacle> {
+        let luggage = if manner == Manner::Live { self.luggage(host, one)? } else { None };
+        let Some(luggage) = luggage else {
+            let taken = self.takes(host, one, Load::Now).map(|()| Stowage::default());
+            return taken.map_err(|refusal| self.refused_by(host, &one.vm, refusal));
+        };
+        let taken = self.takes_with(host, one, &luggage, Load::Now);
+        let stowed = taken.and_then(|()| self.stow(host, one, &luggage));
+        stowed.map_err(|refusal| Obstacle::Refused { host: host.facts.name.clone(), refusal })
+    }
+
+    fn refused_by(&self, host: &Host, vm: &ContainerVm, refusal: Refusal) -> Obstacle {
+        let beyond =
+            datastores_of_vm(vm).into_iter().find(|id| !host.facts.datastores.contains_key(id));
+        if let Some(datastore) = beyond.filter(|_| refusal.filter() == Filter::Datastores) {
+            let why = "only a live migration between hosts with the label berth.mirrors copies \
+                       disks; choose a host that reaches it, or stop it";
+            return self.disk_stays(host, datastore, why.to_owned());
+        }
+        Obstacle::Refused { host: host.facts.name.clone(), refusal }
+    }
+
+    /// Whether the rule is broken for others because one left `from`; filters ask only where it arrives.
+    fn leaves_behind(&self, after: &Fleet, spoken: &Spoken, from: HostId) -> bool {
+        let (Some(before), Some(now)) = (self.group_of(spoken), after.group_of(spoken)) else {
+            return false;
+        };
+        match spoken.kind() {
+            RuleKind::Near { scope, .. } => {
+                let bucket = self.host(from).and_then(|host| self.bucket(host, scope));
+                let left = bucket.and_then(|bucket| now.tally(bucket));
+                spoken.peer && left.is_some_and(|left| left.peers == 0)
+            }
+            RuleKind::Spread { scope, max_skew } => self.level(scope).is_some_and(|level| {
+                let [before, now] = [before, now]
+                    .map(|group| group.highest().saturating_sub(least(Some(group), level)));
+                let was_open = self.stand(from).is_some_and(|stand| stand.open);
+                was_open && now > before.max(*max_skew)
+            }),
+            RuleKind::Together { .. }
+            | RuleKind::Apart { .. }
+            | RuleKind::AtMost { .. }
+            | RuleKind::Away { .. }
+            | RuleKind::Hosts { .. }
+            | RuleKind::Datastores { .. } => false,
+        }
+    }
+
+    /// Whether limits let one more migration leave the host, wherever to.
+    pub(crate) fn has_turn(&self, host: &Host) -> bool {
+        let limits = self.availability_policy(host.cluster).migration;
+        let near = self.migrations().filter(|one| one.cluster == host.cluster);
+        let own = self.migrations().filter(|one| one.from == host.id || one.to == host.id);
+        near.count() < limits.per_cluster as usize && own.count() < limits.per_host as usize
+    }
+
+    fn check_limits(&self, passages: &[Passage]) -> Result<(), Rejection> {
+        let mut passing: BTreeMap<Gate, u32> = BTreeMap::new();
+        for open in self.migrations() {
+            let Some(vm) = self.container(open.container) else { continue };
+            for gate in gates(vm, open.cluster, [open.from, open.to]) {
+                *passing.entry(gate).or_default() += 1;
+            }
+        }
+        let are_one = passages.len() > 1 && {
+            let companions = self.convoy(passages[0].traveller.vm.id);
+            passages.iter().all(|one| companions.contains(&one.traveller.vm.id))
+        };
+        let busy: BTreeSet<Gate> = passing.keys().copied().collect();
+        for Passage { traveller, room, .. } in passages {
+            let Traveller { vm, cluster, from, .. } = traveller;
+            let limits = self.availability_policy(*cluster).migration;
+            for gate in gates(vm, *cluster, [*from, room.place.host]) {
+                let count = passing.entry(gate).or_default();
+                *count += 1;
+                let most = match gate {
+                    Gate::Host(_) => limits.per_host,
+                    Gate::Datastore(_) => limits.per_datastore,
+                    Gate::Cluster(_) => limits.per_cluster,
+                };
+                if *count > most && (busy.contains(&gate) || !are_one) {
+                    return Err(immovable(vm, Obstacle::Limit { what: self.name_of(gate), most }));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn name_of(&self, gate: Gate) -> String {
+        let (kind, name) = match gate {
+            Gate::Host(id) => ("host", self.host(id).map(|host| &host.facts.name)),
+            Gate::Datastore(id) => ("datastore", self.datastore(id).map(|store| &store.name)),
+            Gate::Cluster(id) => ("cluster", self.cluster(id).map(|cluster| &cluster.name)),
+        };
+        format!("{kind} {}", name.map_or("", String::as_str))
+    }
+
+    fn open_migration(&mut self, at: At, passage: Passage, reason: Reason) -> MigrationNumber {
+        let Passage { traveller: Traveller { vm, from, matched, .. }, manner, room, copies } =
+            passage;
+        let to = room.place.host;
+        let migration =
+            Migration { copies, ..self.new_record(at, &vm, [from, to], manner, reason) };
+        let (number, wish) = (migration.number, hash::wish(&room.wish));
+        self.hold(room, &matched, wish);
+        // Nobody can have been quicker than this index; planners that do not know of it are overtaken.
+        let _ = self.promise(Planned { at: at.index, by: 0 }, to);
+        if manner == Manner::Cold {
+            self.order_stop(at, vm.id, true);
+        }
+        self.migrations.put_open(vm.id, Some(Arc::new(migration)));
+        self.mark_host(from, at.index);
+        self.mark_host(to, at.index);
+        self.tell(at, vm.endpoint(), Subject::ContainerVm(vm.id), What::MigrationBegan);
+        number
+    }
+
+    /// Takes the next number.
+    pub(super) fn new_record(
+        &mut self,
+        at: At,
+        vm: &ContainerVm,
+        [from, to]: [HostId; 2],
+        manner: Manner,
+        reason: Reason,
+    ) -> Migration {
+        self.migrations.begun += 1;
+        let target = self.host(to).expect("the target admitted it, or told of it");
+        let limits = self.availability_policy(target.cluster).migration;
+        Migration {
+            number: MigrationNumber { incarnation: self.incarnation, count: self.migrations.begun },
+            container: vm.id,
+            name: vm.name.clone(),
+            endpoint: vm.endpoint(),
+            epoch: vm.epoch,
+            cluster: target.cluster,
+            from,
+            to,
+            manner,
+            reason,
+            since: at.time,
+            address: target.facts.stream_address.clone(),
+            bandwidth: limits.bandwidth,
+            seconds: limits.seconds,
+            copies: Copies::default(),
+            progress: None,
+            cancelled: None,
+            ended: None,
+        }
+    }
+
+    /// Has a run stopped as its own spec says.
+    pub(super) fn order_stop(&mut self, at: At, id: ContainerId, comes_back: bool) {
+        self.change_container(at, id, |vm| {
+            let order = own_stop(vm);
+            if let VmState::Starting { stop, .. } | VmState::Running { stop, .. } = &mut vm.state {
+                *stop = Some(order);
+                vm.comes_back = comes_back;
+                if comes_back {
+                    vm.restarts.pause_ms = PAUSE_UNASKED_MS;
+                }
+            }
+        });
+    }
+}
+
+fn gates(vm: &ContainerVm, cluster: ClusterId, ends: [HostId; 2]) -> impl Iterator<Item = Gate> {
+    let datastores = datastores_of_vm(vm).into_iter().map(Gate::Datastore);
+    ends.map(Gate::Host).into_iter().chain(datastores).chain([Gate::Cluster(cluster)])
+}

@@ -1,0 +1,214 @@
+//! Disks that go along with a live migration, because its target does not reach them.
+//!
+//! Promises: until it has ended each is charged where it is and where it goes. Whichever of the two is not the disk
+//! afterwards is deleted, and only on the word of a node of that migration: where nobody knows how it ended, both
+//! stay. No delta goes to where an earlier one of its container VM still waits to be deleted.
+
+use super::travellers::Traveller;
+use crate::fleet::admit::{Delta, Load, Wish};
+use crate::fleet::volume::mounts::datastores_of_vm;
+use crate::fleet::{At, Fleet};
+use berth_model::migration::{Copies, MIRRORS_LABEL};
+use berth_model::mobility::{Migration, Obstacle};
+use berth_model::stream::BringOrder;
+use berth_model::{
+    Bytes, ContainerId, DatastoreId, Demand, DiskDemand, EndpointId, Host, JobState, Refusal,
+    Timestamp, Volume, VolumeId, VolumeJob, VolumePlace, VolumeWork,
+};
+use std::collections::BTreeMap;
+
+/// What of one container VM has to be copied for one host.
+#[derive(Clone, Debug)]
+pub(crate) struct Luggage {
+    /// With the sizes of those that are copied, and no datastore for them.
+    demand: Demand,
+    delta: bool,
+    /// Each with its position among the demand's disks.
+    volumes: Vec<(usize, VolumeId)>,
+}
+
+/// Where that goes, and what it takes there.
+#[derive(Debug, Default)]
+pub(super) struct Stowage {
+    pub copies: Copies,
+    /// Of the delta, if that is copied.
+    pub disk: Bytes,
+    /// In the order of the copies' volumes.
+    pub disks: Vec<DiskDemand>,
+}
+
+impl Fleet {
+    /// `None` if the host reaches all of its disks, or if one of the two copies none.
+    pub(crate) fn luggage(
+        &self,
+        host: &Host,
+        one: &Traveller,
+    ) -> Result<Option<Luggage>, Obstacle> {
+        let mirrors = |host: &Host| host.facts.labels.contains_key(MIRRORS_LABEL);
+        let is_beyond = |id: &DatastoreId| !host.facts.datastores.contains_key(id);
+        let is_possible = mirrors(host) && self.host(one.from).is_some_and(mirrors);
+        if !is_possible || !datastores_of_vm(&one.vm).iter().any(is_beyond) {
+            return Ok(None);
+        }
+        let stays = |id, why: String| self.disk_stays(host, id, why);
+        let (mut demand, delta) = (one.demand.clone(), is_beyond(&one.delta));
+        if delta && demand.datastore.is_some() {
+            let why = "it asked for that datastore; make it anew without that, or stop it";
+            return Err(stays(one.delta, why.to_owned()));
+        }
+        if delta && self.awaits_clearing(host, one.vm.id) {
+            return Err(Obstacle::Clearing { host: host.facts.name.clone() });
+        }
+        // In the order of the demand's disks.
+        let mounted = one.vm.spec.mounted().into_iter().filter_map(|(id, writes)| {
+            let volume = self.volume(id)?;
+            Some((volume, volume.datastore()?, writes))
+        });
+        let mut volumes = Vec::new();
+        for (position, (disk, (volume, home, writes))) in
+            demand.disks.iter_mut().zip(mounted).enumerate()
+        {
+            if !is_beyond(&home) {
+                continue;
+            }
+            if let Some(why) = self.holds_back(volume, writes) {
+                return Err(stays(home, why));
+            }
+            let class = self.datastore(home).map(|home| home.class.clone());
+            let class = class.filter(|class| !class.is_empty());
+            let labels: BTreeMap<_, _> =
+                class.map(|class| ("class".to_owned(), class)).into_iter().collect();
+            *disk = DiskDemand { size: volume.size, labels, datastore: None, ..disk.clone() };
+            volumes.push((position, volume.id));
+        }
+        Ok(Some(Luggage { demand, delta, volumes }))
+    }
+
+    pub(super) fn disk_stays(&self, host: &Host, id: DatastoreId, why: String) -> Obstacle {
+        let datastore = self.datastore(id).map_or_else(|| id.to_string(), |it| it.name.clone());
+        Obstacle::DiskStays { host: host.facts.name.clone(), datastore, why }
+    }
+
+    /// As [`Self::takes`], with room for the copies.
+    pub(crate) fn takes_with(
+        &self,
+        host: &Host,
+        one: &Traveller,
+        luggage: &Luggage,
+        load: Load,
+    ) -> Result<(), Refusal> {
+        if host.cluster != one.cluster {
+            return Err(Refusal::OtherCluster);
+        }
+        self.admit(host, &Wish { load, ..self.wish_with(one, luggage) })
+    }
+
+    /// For a host that takes it.
+    pub(super) fn stow(
+        &self,
+        host: &Host,
+        one: &Traveller,
+        luggage: &Luggage,
+    ) -> Result<Stowage, Refusal> {
+        let (delta, places) = self.choose_disks(host, &self.wish_with(one, luggage))?;
+        let volumes = luggage.volumes.iter().map(|(position, id)| (*id, places[*position]));
+        let disks = luggage.volumes.iter().map(|(at, _)| luggage.demand.disks[*at].clone());
+        let image = self.image_for(host, one, delta.unwrap_or(one.delta));
+        Ok(Stowage {
+            copies: Copies { delta, volumes: volumes.collect(), image },
+            disk: delta.map_or(Bytes::ZERO, |_| luggage.demand.disk),
+            disks: disks.collect(),
+        })
+    }
+
+    /// The copies are its disks from now on, and the old ones go.
+    pub(super) fn take_copies(&mut self, at: At, id: ContainerId, copies: &Copies) {
+        let Some(vm) = self.containers.get(&id).cloned() else { return };
+        if let (Some(new), Some(old), Some((source, _))) =
+            (copies.delta, vm.datastore, vm.state.charged())
+        {
+            self.change_container(at, id, |vm| vm.datastore = Some(new));
+            self.put_leftover(at, source, id, Some(old));
+        }
+        for (id, new) in &copies.volumes {
+            let Some(old) = self.volume(*id).and_then(Volume::datastore) else { continue };
+            self.change_volume(at, *id, |volume| {
+                if let VolumePlace::Disk { datastore, folder: _ } = &mut volume.place {
+                    *datastore = *new;
+                }
+                clear(at, volume, old, JobState::Done { note: String::new() });
+            });
+            self.follow_volume(at, *id);
+        }
+        if let Some(image) = &copies.image {
+            self.image_came(at, image.endpoint, image.image, image.to);
+        }
+    }
+
+    /// The run has stayed, and what its target has of its disks goes.
+    pub(super) fn drop_copies(&mut self, at: At, migration: &Migration) {
+        let Migration { container, to, copies, .. } = migration;
+        if copies.delta.is_some() {
+            self.put_leftover(at, *to, *container, copies.delta);
+        }
+        for (id, copy) in &copies.volumes {
+            let why = format!("migration {} did not move it", migration.number.count);
+            self.change_volume(at, *id, |volume| {
+                clear(at, volume, *copy, JobState::Failed { why })
+            });
+        }
+    }
+
+    /// The image is brought, so it is not asked for.
+    fn wish_with<'a>(&self, one: &'a Traveller, luggage: &'a Luggage) -> Wish<'a> {
+        let wish = Wish::start(&luggage.demand, None, one.delta);
+        let delta = if luggage.delta { Delta::Anywhere } else { wish.delta };
+        Wish { delta, ..wish.by(EndpointId::SYSTEM, &one.matched) }
+    }
+
+    /// Why a volume cannot go along, and what to do instead.
+    fn holds_back(&self, volume: &Volume, writes: bool) -> Option<String> {
+        let why = if !volume.snapshots.is_empty() {
+            "has snapshots, which a migration does not copy; drop them"
+        } else if self.volume_users(volume.id).nth(1).is_some() {
+            "is another container's too; remove that"
+        } else if !writes {
+            "is only read, and so not mirrored; mount it for writing"
+        } else {
+            return None;
+        };
+        let name = &volume.name;
+        Some(format!("its volume {name} {why}, or stop it and move the volume by itself"))
+    }
+
+    /// Whether an earlier delta of it is still to be deleted by this host, or where this host reaches.
+    fn awaits_clearing(&self, host: &Host, id: ContainerId) -> bool {
+        let mut stores = host.facts.datastores.keys();
+        self.has_leftover(host.id, id) || stores.any(|store| self.has_leftover_on(*store, id))
+    }
+
+    /// How its image gets to `to`, if the host reaches none that has it.
+    fn image_for(&self, host: &Host, one: &Traveller, to: DatastoreId) -> Option<BringOrder> {
+        let image = self.image(one.vm.endpoint(), one.vm.spec.image)?;
+        let held = |host: &Host| {
+            image.datastores.iter().find(|id| host.facts.datastores.contains_key(*id)).copied()
+        };
+        let source = self.host(one.from).filter(|_| held(host).is_none())?;
+        Some(BringOrder {
+            image: image.id,
+            endpoint: image.meta.endpoint,
+            from: held(source)?,
+            to,
+            host: source.id,
+            address: source.facts.stream_address.clone(),
+        })
+    }
+}
+
+/// Has what lies of it on `datastore` deleted, as after a move of its own that came to this `end`.
+fn clear(at: At, volume: &mut Volume, datastore: DatastoreId, end: JobState) {
+    let last = volume.job.as_ref().map_or(0, |job| job.since.0);
+    let since = Timestamp(at.time.0.max(last.saturating_add(1)));
+    let (work, state) = (VolumeWork::Clear { datastore, end }, JobState::Going { permille: 0 });
+    volume.job = Some(VolumeJob { work, since, state });
+}

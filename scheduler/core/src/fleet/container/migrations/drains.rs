@@ -1,0 +1,188 @@
+//! Hosts that are to be empty: for a maintenance, or because they are about to be switched off.
+//!
+//! ```text
+//!  DrainHost ────► in maintenance, `mobility` moves what runs ── maintenance ends ─► over
+//!  ShutDownHost ─► the same, or what runs is stopped ─── that, or the host is back ──┘ what was frozen starts
+//! ```
+//!
+//! Promises: a frozen container VM is a stopped one, so nothing fails it over; whoever starts, stops or removes it
+//! meanwhile has the last word. Does not: move anything, nor switch a host off.
+
+use super::super::removal::is_connected;
+use super::super::restarts::PAUSE_UNASKED_MS;
+use crate::fleet::admit::invalid;
+use crate::fleet::{At, Fleet};
+use berth_model::availability::{Care, ShutdownPolicy};
+use berth_model::change::{Answer, Change};
+use berth_model::event::{Subject, What};
+use berth_model::mobility::{Cause, Drain, Migration, Shutdown};
+use berth_model::{ContainerId, HostId, Rejection, VmState};
+
+impl Fleet {
+    /// In place of a shutdown, it has what was frozen started elsewhere.
+    pub(in crate::fleet) fn drain_host(&mut self, at: At, host: HostId) -> Answer {
+        self.begin_drain(at, host, None)
+    }
+
+    pub(in crate::fleet) fn shut_down_host(
+        &mut self,
+        at: At,
+        id: HostId,
+        reboot: bool,
+        policy: Option<ShutdownPolicy>,
+    ) -> Answer {
+        let host = self.host(id).ok_or(Rejection::NoSuchHost)?;
+        if !is_connected(&host.state) {
+            let rule = "one whose node is connected; a silent one can be drained or fenced";
+            return Err(invalid("host to shut down", &host.facts.name, rule));
+        }
+        let policy = match policy.unwrap_or(self.availability_policy(host.cluster).shutdown) {
+            ShutdownPolicy::Conditional if reboot => ShutdownPolicy::Freeze,
+            ShutdownPolicy::Conditional | ShutdownPolicy::Failover => ShutdownPolicy::Failover,
+            policy @ (ShutdownPolicy::Freeze | ShutdownPolicy::Migrate) => policy,
+        };
+        let earlier = self.shutdown_of(id).map(|earlier| earlier.keeps_maintenance);
+        let keeps_maintenance = earlier.unwrap_or(host.maintenance);
+        let boot_id = host.facts.boot_id.clone();
+        self.begin_drain(at, id, Some(Shutdown { policy, boot_id, keeps_maintenance }))
+    }
+
+    fn begin_drain(&mut self, at: At, host: HostId, shutdown: Option<Shutdown>) -> Answer {
+        if self.drain_of(host).is_some_and(|drain| drain.shutdown == shutdown) {
+            return Ok(Change::Nothing);
+        }
+        self.set_maintenance(at, host, true)?;
+        self.migrations.put_drain(host, Some(Drain { since: at.time, shutdown }));
+        self.tell_all(at, Subject::Host(host), What::DrainBegan);
+        let coming: Vec<ContainerId> = self.migrations_to(host).map(|one| one.container).collect();
+        for id in coming {
+            self.give_up(at, id, "its target is being emptied");
+        }
+        let here: Vec<ContainerId> = self.placed_on(host).map(|vm| vm.id).collect();
+        here.into_iter().for_each(|id| self.meet_shutdown(at, id));
+        self.wake_frozen(Some(host));
+        Ok(Change::HostChanged { host })
+    }
+
+    fn shutdown_of(&self, host: HostId) -> Option<&Shutdown> {
+        self.drain_of(host)?.shutdown.as_ref()
+    }
+
+    /// Stops a run, if the shutdown of its host says so.
+    pub(super) fn meet_shutdown(&mut self, at: At, id: ContainerId) {
+        let Some(vm) = self.container(id) else { return };
+        let (VmState::Starting { host, stop: None, .. }
+        | VmState::Running { host, stop: None, .. }) = vm.state
+        else {
+            return;
+        };
+        let fails_over = match self.shutdown_of(host).map(|shutdown| shutdown.policy) {
+            None | Some(ShutdownPolicy::Migrate) => return,
+            Some(ShutdownPolicy::Freeze | ShutdownPolicy::Conditional) => false,
+            Some(ShutdownPolicy::Failover) => Care::of(&vm.spec).fails_over,
+        };
+        let epoch = vm.epoch;
+        self.order_stop(at, id, fails_over);
+        if !fails_over {
+            self.migrations.put_frozen(id, Some((host, epoch)));
+        }
+    }
+
+    /// A node registered, or told other facts.
+    pub(in crate::fleet) fn end_shutdown(&mut self, at: At, id: HostId, was_silent: bool) {
+        let (Some(host), Some(shutdown)) = (self.host(id), self.shutdown_of(id)) else { return };
+        if !was_silent && host.facts.boot_id == shutdown.boot_id {
+            return;
+        }
+        let maintenance = shutdown.keeps_maintenance;
+        self.end_drain(id);
+        // The host is there.
+        let _ = self.set_maintenance(at, id, maintenance);
+    }
+
+    pub(in crate::fleet) fn end_drain(&mut self, host: HostId) {
+        if self.migrations.put_drain(host, None).is_some() {
+            self.wake_frozen(Some(host));
+        }
+    }
+
+    /// The host is removed: nothing returns to it, and what was frozen there starts elsewhere.
+    pub(in crate::fleet) fn forget_drain(&mut self, host: HostId) {
+        self.end_drain(host);
+        let away = self.homes().filter(|(_, home)| *home == host).map(|(id, _)| id);
+        let away: Vec<ContainerId> = away.collect();
+        away.into_iter().for_each(|id| self.migrations.put_home(id, None));
+    }
+
+    /// Has those of one host, or of all, looked at once the command is done.
+    pub(in crate::fleet) fn wake_frozen(&mut self, host: Option<HostId>) {
+        let frozen = self.migrations.frozen.iter();
+        let frozen = frozen.filter(|(_, (on, _))| host.is_none_or(|host| host == *on));
+        self.migrations.due.extend(frozen.map(|(id, _)| *id));
+    }
+
+    /// A client stops it: it stays down when its host is back.
+    pub(in crate::fleet) fn unfreeze(&mut self, id: ContainerId) {
+        self.migrations.put_frozen(id, None);
+    }
+
+    /// Starts one that was frozen, once it has ended and the shutdown is over.
+    pub(super) fn thaw(&mut self, at: At, id: ContainerId) {
+        let Some(&(host, _)) = self.migrations.frozen.get(&id) else { return };
+        let has_ended = self.container(id).is_some_and(|vm| vm.state.charged().is_none());
+        if !has_ended || self.shutdown_of(host).is_some() || self.roll_call.is_some() {
+            return;
+        }
+        self.unfreeze(id);
+        // One whose volume or port was taken meanwhile stays down; one that its host refuses waits for another.
+        if self.start_container(at, id).is_ok() {
+            self.change_container(at, id, |vm| vm.restarts.pause_ms = PAUSE_UNASKED_MS);
+            let _ = self.start_on(at, id, host);
+        }
+    }
+
+    /// Forgets that one is to return to a host, once that has no meaning any more.
+    pub(super) fn follow_returning(&mut self, id: ContainerId) {
+        let (frozen, home) = (self.migrations.frozen.get(&id), self.migrations.homes.get(&id));
+        if frozen.is_none() && home.is_none() {
+            return;
+        }
+        let (frozen, home) = (frozen.copied(), home.copied());
+        let vm = self.container(id);
+        let (has_ended, host) = match vm.map(|vm| &vm.state) {
+            Some(VmState::Starting { host, .. } | VmState::Running { host, .. }) => {
+                (false, Some(*host))
+            }
+            Some(VmState::Exited { .. }) => (true, None),
+            Some(VmState::Waiting { .. }) => return self.unfreeze(id),
+            Some(VmState::Pending { .. } | VmState::Created | VmState::Removing { .. }) | None => {
+                self.unfreeze(id);
+                return self.migrations.put_home(id, None);
+            }
+        };
+        let run = vm.filter(|vm| !vm.comes_back).map(|vm| vm.epoch);
+        if has_ended || host == home {
+            self.migrations.put_home(id, None);
+        }
+        match frozen {
+            Some((_, epoch)) if run != Some(epoch) => self.unfreeze(id),
+            Some(_) if has_ended => {
+                self.migrations.due.insert(id);
+            }
+            Some(_) | None => {}
+        }
+    }
+
+    /// One has moved. Of several drains the first counts; whatever else moves it has chosen its place anew.
+    pub(super) fn note_home(&mut self, migration: &Migration) {
+        let Migration { container, cluster, from, .. } = *migration;
+        let runs = self.container(container).is_some_and(|vm| {
+            matches!(vm.state, VmState::Starting { .. } | VmState::Running { .. })
+        });
+        let returns = migration.reason.cause == Cause::Drain
+            && runs
+            && self.availability_policy(cluster).move_back;
+        let home = self.migrations.homes.get(&container).copied().unwrap_or(from);
+        self.migrations.put_home(container, returns.then_some(home));
+    }
+}

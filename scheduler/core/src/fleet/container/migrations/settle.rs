@@ -1,0 +1,292 @@
+//! How migrations end: by what their nodes tell, by what becomes of their container VMs, by a restore.
+//!
+//! Promises: a fact is harmless twice, late, and from any third host. Whatever ends a migration frees its room.
+
+use crate::fleet::admit::invalid;
+use crate::fleet::{At, Fleet};
+use berth_model::change::{Answer, Change};
+use berth_model::command::{Decision, PlaceItem};
+use berth_model::event::{Subject, What};
+use berth_model::migration::{MigrationCost, MigrationNumber, Progress};
+use berth_model::mobility::{Cause, Manner, Migration, Outcome, Reason};
+use berth_model::{
+    ContainerId, ContainerVm, EndpointId, FeatureLevel, FoundVm, HostId, Rejection, Reservation,
+    ReservationId, VmState,
+};
+use std::sync::Arc;
+
+impl Fleet {
+    /// The container VM of a cold one is stopped all the same, and then placed as at any start.
+    pub(in crate::fleet) fn cancel_migration(&mut self, at: At, id: ContainerId) -> Answer {
+        let vm = self.touchable(at, id)?;
+        if self.migration_of(id).is_none() {
+            return Err(invalid("container VM", &vm.name, "one that is being moved"));
+        }
+        let changed = self.give_up(at, id, "it was cancelled");
+        Ok(if changed { Change::ContainerChanged { container: id } } else { Change::Nothing })
+    }
+
+    /// Its run is to end.
+    pub(in crate::fleet) fn cancel_migration_of(&mut self, at: At, id: ContainerId) {
+        self.give_up(at, id, "its run is fenced");
+    }
+
+    /// Its run is taken for ended, on whichever host.
+    pub(in crate::fleet) fn abandon_migration_of(&mut self, at: At, id: ContainerId) {
+        if let Some((migration, _)) = self.take_open(at, id) {
+            self.file(at, migration, Outcome::Failed { why: "its run was lost".to_owned() });
+        }
+    }
+
+    /// The host is silent: those from and to it are to be given up.
+    pub(in crate::fleet) fn cancel_migrations_at(&mut self, at: At, host: HostId) {
+        let open = self.migrations().filter(|one| one.from == host || one.to == host);
+        let open: Vec<_> = open.map(|one| (one.container, one.from == host)).collect();
+        for (id, leaves) in open {
+            self.give_up(
+                at,
+                id,
+                if leaves { "its source is silent" } else { "its target is silent" },
+            );
+        }
+    }
+
+    /// Says whether that is news.
+    pub(super) fn give_up(&mut self, at: At, id: ContainerId, why: &str) -> bool {
+        let open = self.migration_of(id).filter(|one| one.cancelled.is_none());
+        let Some(open) = open else { return false };
+        let cancelled = Migration { cancelled: Some(why.to_owned()), ..open.clone() };
+        let Migration { from, to, manner, endpoint, .. } = cancelled;
+        self.migrations.put_open(id, Some(Arc::new(cancelled)));
+        match manner {
+            Manner::Live => {
+                self.mark_host(from, at.index);
+                self.mark_host(to, at.index);
+                self.tell(at, endpoint, Subject::ContainerVm(id), What::Changed);
+            }
+            Manner::Cold => self.stay(at, id, why),
+        }
+        true
+    }
+
+    pub(in crate::fleet) fn vm_moved(
+        &mut self,
+        at: At,
+        host: HostId,
+        (id, number): (ContainerId, MigrationNumber),
+        cost: MigrationCost,
+    ) -> bool {
+        if !self.decides(host, id, number) {
+            return false;
+        }
+        let Some((migration, Some(room))) = self.take_open(at, id) else { return false };
+        self.take_copies(at, id, &migration.copies);
+        self.put_on(at, id, &room);
+        self.file(at, migration, Outcome::Moved(cost));
+        self.meet_shutdown(at, id);
+        true
+    }
+
+    pub(in crate::fleet) fn vm_stayed(
+        &mut self,
+        at: At,
+        host: HostId,
+        (id, number): (ContainerId, MigrationNumber),
+        why: &str,
+    ) -> bool {
+        let decides = self.decides(host, id, number);
+        if decides {
+            self.stay_alone(at, id, why);
+        }
+        decides
+    }
+
+    pub(in crate::fleet) fn vm_moving(
+        &mut self,
+        host: HostId,
+        (id, number): (ContainerId, MigrationNumber),
+        progress: Progress,
+    ) -> bool {
+        let open = self.migration_of(id).filter(|open| (open.number, open.from) == (number, host));
+        let Some(open) = open.filter(|open| open.progress != Some(progress)) else { return false };
+        let further = Migration { progress: Some(progress), ..open.clone() };
+        self.migrations.put_open(id, Some(Arc::new(further)));
+        true
+    }
+
+    fn decides(&self, host: HostId, id: ContainerId, number: MigrationNumber) -> bool {
+        self.migration_of(id).is_some_and(|open| {
+            open.number == number
+                && open.manner == Manner::Live
+                && [open.from, open.to].contains(&host)
+        })
+    }
+
+    /// The run is where the room was, as it is: whatever it was told meanwhile is for that host now.
+    pub(super) fn put_on(&mut self, at: At, id: ContainerId, room: &Reservation) {
+        let to = room.place.host;
+        self.change_container(at, id, |vm| {
+            match &mut vm.state {
+                VmState::Starting { host, charge, .. } | VmState::Running { host, charge, .. } => {
+                    (*host, *charge) = (to, room.charge);
+                }
+                VmState::Removing { host, charge, .. } => {
+                    (*host, *charge) = (Some(to), Some(room.charge));
+                }
+                VmState::Pending { .. }
+                | VmState::Created
+                | VmState::Waiting { .. }
+                | VmState::Exited { .. } => return,
+            }
+            vm.last_host = Some(to);
+            vm.numa = room.place.numa;
+        });
+    }
+
+    /// After each change of a container VM, and after its end.
+    pub(in crate::fleet) fn follow_container(&mut self, at: At, id: ContainerId) {
+        self.follow_returning(id);
+        let Some(&Migration { from, to, epoch, manner, .. }) = self.migration_of(id) else {
+            return;
+        };
+        let vm = self.container(id).filter(|vm| vm.epoch == epoch);
+        let waits = vm.is_some_and(|vm| matches!(vm.state, VmState::Waiting { .. }));
+        let there = vm.filter(|vm| vm.state.charged().is_some_and(|(host, _)| host == from));
+        let goes_on = there.map(|vm| match manner {
+            Manner::Live => matches!(vm.state, VmState::Running { stop: None, .. }),
+            Manner::Cold => vm.comes_back,
+        });
+        match goes_on {
+            Some(true) => self.mark_host(to, at.index),
+            Some(false) => {
+                self.give_up(at, id, "its container VM is being stopped");
+            }
+            None if waits && manner == Manner::Cold => {
+                self.migrations.due.insert(id);
+            }
+            None => self.stay_alone(at, id, "its run ended on the source"),
+        }
+    }
+
+    /// After each command: starts what was stopped only to go on somewhere.
+    pub(in crate::fleet) fn start_due(&mut self, at: At) {
+        let at = At { endpoint: EndpointId::SYSTEM, ..at };
+        while let Some(id) = self.migrations.due.get_min().copied() {
+            self.arrive_cold(at, id);
+            self.thaw(at, id);
+            self.migrations.due.remove(&id);
+        }
+    }
+
+    /// If the target will not do any more, it is placed as at any start.
+    fn arrive_cold(&mut self, at: At, id: ContainerId) {
+        if !self.container(id).is_some_and(|vm| matches!(vm.state, VmState::Waiting { .. })) {
+            return;
+        }
+        let Some((migration, _)) = self.take_open(at, id) else { return };
+        let total_ms = at.time.0.saturating_sub(migration.since.0);
+        let outcome = match self.start_on(at, id, migration.to) {
+            Ok(()) => Outcome::Moved(MigrationCost { total_ms, ..MigrationCost::default() }),
+            Err(refused) => Outcome::Failed { why: refused.to_string() },
+        };
+        self.file(at, migration, outcome);
+    }
+
+    /// Places one that waits on the host that was chosen for it earlier.
+    pub(super) fn start_on(
+        &mut self,
+        at: At,
+        id: ContainerId,
+        host: HostId,
+    ) -> Result<(), Rejection> {
+        let vm = self.container(id).ok_or(Rejection::NoSuchContainer(id))?;
+        let decision = Decision::Host { host, epoch: self.incarnation.epoch_after(vm.epoch) };
+        self.place_at(at.index, PlaceItem { container: id, decision }).map(|_| ())
+    }
+
+    /// It is known never to have gone on at the target.
+    fn stay_alone(&mut self, at: At, id: ContainerId, why: &str) {
+        if let Some(open) = self.migrations.open.get(&id).cloned() {
+            self.stay(at, id, why);
+            self.drop_copies(at, &open);
+        }
+    }
+
+    fn stay(&mut self, at: At, id: ContainerId, why: &str) {
+        let Some((migration, _)) = self.take_open(at, id) else { return };
+        let outcome = match migration.cancelled.clone() {
+            Some(why) => Outcome::Cancelled { why },
+            None => Outcome::Failed { why: why.chars().take(Reason::TEXT_MAX).collect() },
+        };
+        self.file(at, migration, outcome);
+    }
+
+    /// It is open no longer, and its room is free; the caller files it.
+    pub(super) fn take_open(
+        &mut self,
+        at: At,
+        id: ContainerId,
+    ) -> Option<(Migration, Option<Reservation>)> {
+        let migration = Arc::unwrap_or_clone(self.migrations.put_open(id, None)?);
+        let room = ReservationId::of_migration(migration.number.count);
+        let room = self.reservations.get(&room).cloned();
+        if let Some(room) = &room {
+            self.let_go(room);
+        }
+        self.note_opportunity(at.index);
+        self.mark_host(migration.from, at.index);
+        self.mark_host(migration.to, at.index);
+        Some((migration, room.map(|room| Reservation::clone(&room))))
+    }
+
+    fn file(&mut self, at: At, migration: Migration, outcome: Outcome) {
+        let what = match outcome {
+            Outcome::Moved(_) => {
+                self.note_home(&migration);
+                What::Migrated
+            }
+            Outcome::Failed { .. } | Outcome::Cancelled { .. } => What::MigrationFailed,
+        };
+        self.tell(at, migration.endpoint, Subject::ContainerVm(migration.container), what);
+        let ended = Some((at.time, outcome));
+        self.migrations.remember(Arc::new(Migration { ended, ..migration }));
+    }
+
+    /// What a backup remembers as open was settled long ago; the roll call tells how.
+    pub(in crate::fleet) fn forget_migrations(&mut self) {
+        let at = At { index: self.index, time: self.time, endpoint: EndpointId::SYSTEM };
+        let open: Vec<ContainerId> = self.migrations.open.keys().copied().collect();
+        open.into_iter().for_each(|id| self.stay(at, id, "the cell was restored"));
+    }
+
+    /// Whether a run that a host found came there by a migration that a restore made the cell forget.
+    pub(in crate::fleet) fn has_moved(
+        &self,
+        vm: &ContainerVm,
+        host: HostId,
+        found: &FoundVm,
+    ) -> bool {
+        // What a source told before it let go may come after what its target told.
+        let has_left = |one: &Migration| {
+            (one.container, one.epoch, one.from) == (vm.id, vm.epoch, host)
+                && one.number.incarnation == self.incarnation
+                && matches!(one.outcome(), Some(Outcome::Moved(_)))
+        };
+        self.feature_level >= FeatureLevel::AVAILABILITY
+            && found.epoch == vm.epoch
+            && found.epoch < self.incarnation.first_epoch()
+            && found.started_at.is_some()
+            && vm.last_host.is_some_and(|last| last != host)
+            && self.migration_of(vm.id).is_none()
+            && !self.ended_migrations().any(has_left)
+    }
+
+    /// Makes the record of such a migration, before the run is taken over.
+    pub(in crate::fleet) fn note_moved(&mut self, at: At, id: ContainerId, to: HostId) {
+        let Some(vm) = self.containers.get(&id).cloned() else { return };
+        let Some(from) = vm.last_host else { return };
+        let reason = Reason::new(Cause::Found, "it moved after the backup that was restored");
+        let migration = self.new_record(at, &vm, [from, to], Manner::Live, reason);
+        self.file(at, migration, Outcome::Moved(MigrationCost::default()));
+    }
+}

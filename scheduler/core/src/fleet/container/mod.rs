@@ -1,0 +1,251 @@
+//! What clients ask of container VMs: create, start, stop, remove.
+//!
+//! These record intent only. Where a container VM goes comes in later as `Place`, what became of
+//! it as `Observe`. A command of one endpoint never sees another's container VM.
+
+pub(super) mod departed;
+pub(super) mod happenings;
+pub(super) mod images;
+pub(super) mod migrations;
+pub(super) mod observe;
+pub(super) mod place;
+pub(super) mod removal;
+pub(super) mod restarts;
+pub(super) mod update;
+
+use super::cell::bootstrap::id_taken;
+use super::names::check_name;
+use super::{At, Fleet};
+use berth_model::availability::Care;
+use berth_model::change::{Answer, Change};
+use berth_model::command::NewContainer;
+use berth_model::container::{BOOT_LABEL, COLD_BOOT, Ended, StopOrder};
+use berth_model::rejection::NameKind;
+use berth_model::{
+    Bytes, ContainerId, ContainerVm, Demand, Endpoint, EndpointId, Epoch, FeatureLevel, NumaNodes,
+    Rejection, Restarts, Usage, VmState,
+};
+use berth_wire::planted::{self, Bug};
+use std::sync::Arc;
+
+/// Docker's grace where neither the request nor the container names one.
+const STOP_GRACE_SECONDS: u32 = 10;
+
+impl Fleet {
+    pub(super) fn create_container(&mut self, at: At, new: NewContainer) -> Answer {
+        let endpoint = at.endpoint;
+        if endpoint != EndpointId::SYSTEM && !self.endpoints.contains_key(&endpoint) {
+            return Err(Rejection::NoSuchEndpoint);
+        }
+        check_name(NameKind::Container, &new.name)?;
+        if let Some(holder) = self.names.containers.get(&(endpoint, new.name.clone())) {
+            let holder = Some(*holder);
+            return Err(Rejection::NameTaken { kind: NameKind::Container, name: new.name, holder });
+        }
+        if self.containers.contains_key(&new.id) || self.departed.get(new.id).is_some() {
+            return Err(id_taken("container id", &new.id));
+        }
+        if self.image(endpoint, new.spec.image).is_none_or(|image| image.removed) {
+            return Err(Rejection::NoSuchImage(new.spec.image));
+        }
+        self.check_container_demand(&new.spec.demand)?;
+        if self.feature_level >= FeatureLevel::AVAILABILITY {
+            Care::read(&new.spec)?;
+        }
+        let mut spec = new.spec;
+        self.ask_for_delay_units(&mut spec)?;
+        if self.endpoint(endpoint).is_some_and(Endpoint::boots_cold) {
+            spec.labels.insert(BOOT_LABEL.to_owned(), COLD_BOOT.to_owned());
+        }
+        let more = Usage { disk: spec.demand.disk_total(), containers: 1, ..Usage::default() };
+        match new.reservation {
+            None if planted::is(Bug::QuotaUnchecked) => {}
+            None => self.check_quota(endpoint, more)?,
+            Some(id) => {
+                // It counts in the reservation's stead, and asks for no more than that.
+                let held = self.claimable(endpoint, id, &spec.demand)?;
+                spec.demand.host = Some(held.place.host);
+                spec.demand.datastore = held.place.delta;
+            }
+        }
+        self.ask_for_volumes(endpoint, &mut spec)?;
+        self.attach(new.id, endpoint, &mut spec)?;
+        self.names.containers.insert((endpoint, new.name.clone()), new.id);
+        let vm = ContainerVm {
+            id: new.id,
+            name: new.name,
+            spec: Arc::new(spec),
+            state: VmState::Pending { refused: None },
+            epoch: Epoch(0),
+            datastore: None,
+            last_host: None,
+            numa: NumaNodes::NONE,
+            reservation: new.reservation,
+            displaced: false,
+            paused: None,
+            restarts: Restarts::default(),
+            visited: false,
+            health: None,
+            comes_back: false,
+            ended_before: None,
+            failed_on: Box::default(),
+            meta: at.meta(endpoint, new.labels),
+        };
+        self.add_container(at, vm);
+        Ok(Change::ContainerCreated { container: new.id })
+    }
+
+    /// What a container VM can be made with; a placement may ask for more.
+    fn check_container_demand(&self, demand: &Demand) -> Result<(), Rejection> {
+        if demand.disk == Bytes::ZERO {
+            return Err(Rejection::Invalid {
+                what: "disk demand".to_owned(),
+                value: "0".to_owned(),
+                rule: "more than zero".to_owned(),
+            });
+        }
+        if !demand.disks.is_empty() {
+            return Err(Rejection::Invalid {
+                what: "number of disks".to_owned(),
+                value: demand.disks.len().to_string(),
+                rule: "none beside the delta; give it volumes".to_owned(),
+            });
+        }
+        self.check_demand(demand)
+    }
+
+    pub(super) fn start_container(&mut self, at: At, id: ContainerId) -> Answer {
+        let vm = self.touchable(at, id)?;
+        let ended = match &vm.state {
+            VmState::Pending { .. } => return Err(Rejection::NotPlaced(id)),
+            VmState::Waiting { .. } => return Ok(Change::Nothing),
+            VmState::Starting { .. } | VmState::Running { .. } => {
+                return Err(Rejection::AlreadyRunning(id));
+            }
+            VmState::Removing { .. } => return Err(Rejection::BeingRemoved(id)),
+            VmState::Created => None,
+            VmState::Exited { exit, started_at, finished_at } => Some(Ended {
+                exit: exit.clone(),
+                started_at: *started_at,
+                finished_at: *finished_at,
+            }),
+        };
+        self.check_volumes(vm)?;
+        self.take_ports(at, id)?;
+        self.change_container(at, id, |vm| {
+            vm.state = VmState::Waiting { refused: None, ended };
+            vm.restarts = Restarts::default();
+            vm.failed_on = Box::default();
+        });
+        Ok(Change::ContainerChanged { container: id })
+    }
+
+    pub(super) fn stop_container(
+        &mut self,
+        at: At,
+        id: ContainerId,
+        order: Option<StopOrder>,
+    ) -> Answer {
+        let vm = self.touchable(at, id)?;
+        let order = order.unwrap_or_else(|| own_stop(vm));
+        check_signal(order.signal)?;
+        self.unfreeze(id);
+        let vm = self.touchable(at, id)?;
+        let comes_back = vm.displaced || vm.comes_back;
+        let mut state = vm.state.clone();
+        match &mut state {
+            // One that is to be started again stays down.
+            VmState::Exited { .. } if vm.restarts.due.is_some() => {}
+            VmState::Pending { .. } | VmState::Created | VmState::Exited { .. } => {
+                return Ok(Change::Nothing);
+            }
+            VmState::Removing { .. } => return Err(Rejection::BeingRemoved(id)),
+            VmState::Waiting { ended, .. } => {
+                state = match ended.take() {
+                    None => VmState::Created,
+                    Some(Ended { exit, started_at, finished_at }) => {
+                        VmState::Exited { exit, started_at, finished_at }
+                    }
+                };
+            }
+            VmState::Starting { stop, .. } | VmState::Running { stop, .. } => {
+                let joined = stop.map_or(order, |earlier| join_orders(earlier, order));
+                if *stop == Some(joined) && !comes_back {
+                    return Ok(Change::Nothing);
+                }
+                *stop = Some(joined);
+            }
+        }
+        // One that was displaced or restarted is not to come back: whoever stops it wants it stopped.
+        self.change_container(at, id, |vm| {
+            vm.state = state;
+            vm.displaced = false;
+            vm.comes_back = false;
+            vm.restarts.due = None;
+        });
+        Ok(Change::ContainerChanged { container: id })
+    }
+
+    /// What runs waits for a place again once it has ended, also if it would remove itself then.
+    pub(super) fn restart_container(
+        &mut self,
+        at: At,
+        id: ContainerId,
+        order: Option<StopOrder>,
+    ) -> Answer {
+        let vm = self.touchable(at, id)?;
+        let order = order.unwrap_or_else(|| own_stop(vm));
+        check_signal(order.signal)?;
+        let mut state = vm.state.clone();
+        match &mut state {
+            VmState::Starting { stop, .. } | VmState::Running { stop, .. } => {
+                *stop = Some(stop.map_or(order, |earlier| join_orders(earlier, order)));
+            }
+            VmState::Pending { .. }
+            | VmState::Created
+            | VmState::Waiting { .. }
+            | VmState::Exited { .. }
+            | VmState::Removing { .. } => return self.start_container(at, id),
+        }
+        self.change_container(at, id, |vm| {
+            vm.state = state;
+            vm.comes_back = true;
+        });
+        Ok(Change::ContainerChanged { container: id })
+    }
+
+    /// The container VM, if the command may touch it. To other endpoints it does not exist.
+    pub(super) fn touchable(&self, at: At, id: ContainerId) -> Result<&ContainerVm, Rejection> {
+        self.container(id)
+            .filter(|vm| at.may_touch(vm.endpoint()))
+            .ok_or(Rejection::NoSuchContainer(id))
+    }
+}
+
+/// How the container VM is stopped where nobody says how.
+pub(super) fn own_stop(vm: &ContainerVm) -> StopOrder {
+    StopOrder {
+        signal: vm.spec.stop_signal,
+        grace_seconds: Some(vm.spec.stop_timeout_seconds.unwrap_or(STOP_GRACE_SECONDS)),
+    }
+}
+
+fn check_signal(signal: u8) -> Result<(), Rejection> {
+    if (1..=64).contains(&signal) {
+        return Ok(());
+    }
+    Err(Rejection::Invalid {
+        what: "signal".to_owned(),
+        value: signal.to_string(),
+        rule: "1 to 64".to_owned(),
+    })
+}
+
+/// Two stops at once: the later signal is sent, and whichever grace is shorter ends both.
+fn join_orders(earlier: StopOrder, later: StopOrder) -> StopOrder {
+    let grace_seconds = match (earlier.grace_seconds, later.grace_seconds) {
+        (Some(a), Some(b)) => Some(a.min(b)),
+        (one, other) => one.or(other),
+    };
+    StopOrder { signal: later.signal, grace_seconds }
+}

@@ -1,0 +1,179 @@
+//! How container VMs leave: their name at once, their record when a node has discarded what lies
+//! on the datastore.
+//!
+//! ```text
+//!  rm of one that never started ────────────────────────────────────────────► gone
+//!  rm of one that ran ──────► Removing { host: any connected one that reaches } ── Discarded ──► gone
+//!  rm --force of a running ─► Removing { host: where it runs, charge } ── VmExited, Discarded ──► gone
+//! ```
+//!
+//! Promises: what may still run is only ever given up by its host, or once a fence of that is
+//! proved; what is merely stored goes to another host when its own falls silent, and waits when none
+//! reaches it.
+
+use crate::fleet::{At, Departed, Fleet};
+use berth_model::change::{Answer, Change};
+use berth_model::{
+    ContainerId, ContainerVm, DatastoreId, Epoch, Exit, HostId, HostState, Rejection, VmState,
+};
+use std::sync::Arc;
+
+/// What Docker shows for a process that SIGKILL ended.
+const KILLED: i32 = 128 + 9;
+
+impl Fleet {
+    pub(in crate::fleet) fn remove_container(
+        &mut self,
+        at: At,
+        id: ContainerId,
+        force: bool,
+    ) -> Answer {
+        let vm = self.touchable(at, id)?;
+        match &vm.state {
+            VmState::Removing { .. } => return Err(Rejection::BeingRemoved(id)),
+            VmState::Pending { .. } | VmState::Created => self.remove_stored(at, id, None),
+            VmState::Waiting { ended, .. } => {
+                let exit = ended.as_ref().map(|ended| ended.exit.clone());
+                self.remove_stored(at, id, exit);
+            }
+            // Its client takes it for running.
+            VmState::Exited { .. } if vm.restarts.due.is_some() && !force => {
+                return Err(Rejection::StillRunning(id));
+            }
+            VmState::Exited { exit, .. } => {
+                let exit = Some(exit.clone());
+                self.remove_stored(at, id, exit);
+            }
+            VmState::Starting { .. } | VmState::Running { .. } if !force => {
+                return Err(Rejection::StillRunning(id));
+            }
+            VmState::Starting { host, charge, .. } | VmState::Running { host, charge, .. } => {
+                let (host, charge) = (Some(*host), Some(*charge));
+                self.free_name(id);
+                self.change_container(at, id, |vm| {
+                    vm.state = VmState::Removing { host, charge, exit: None };
+                    vm.displaced = false;
+                    vm.comes_back = false;
+                });
+            }
+        }
+        Ok(Change::ContainerChanged { container: id })
+    }
+
+    /// A run of a container VM ended that removes itself: the host that ran it discards it. Volumes that were
+    /// made for it go too.
+    pub(in crate::fleet) fn remove_exited(
+        &mut self,
+        at: At,
+        id: ContainerId,
+        host: HostId,
+        exit: Exit,
+    ) {
+        let Some(spec) = self.container(id).map(|vm| Arc::clone(&vm.spec)) else { return };
+        self.free_name(id);
+        let exit = Some(exit);
+        self.leave_host(at, id, VmState::Removing { host: Some(host), charge: None, exit });
+        self.remove_anonymous(at, &spec);
+        if !self.host(host).is_some_and(|host| is_connected(&host.state)) {
+            self.evict_removals(at, host);
+        }
+    }
+
+    /// A node says that nothing of the container VM is left.
+    pub(in crate::fleet) fn discarded(&mut self, at: At, host: HostId, id: ContainerId) -> bool {
+        let Some(vm) = self.container(id) else { return false };
+        let VmState::Removing { host: chosen, charge, exit } = &vm.state else { return false };
+        // While it may run on one host, no other host can say that it is gone.
+        if charge.is_some() && *chosen != Some(host) {
+            return false;
+        }
+        let killed = Exit { code: KILLED, oom_killed: false, error: String::new() };
+        let exit = exit.clone().or_else(|| charge.is_some().then_some(killed));
+        self.depart(at, id, exit);
+        true
+    }
+
+    /// Gives removals that wait for a host to one that is connected now.
+    pub(in crate::fleet) fn house_removals(&mut self, at: At) {
+        let homeless = self.indexes.homeless.clone();
+        for id in homeless {
+            self.rehouse(at, id);
+        }
+    }
+
+    /// Nothing can be discarded any more on a datastore that is gone for good.
+    pub(in crate::fleet) fn give_up_removals(&mut self, at: At, datastore: DatastoreId) {
+        let left = self.containers().filter_map(|vm| {
+            let VmState::Removing { charge: None, exit, .. } = &vm.state else { return None };
+            (vm.datastore == Some(datastore)).then(|| (vm.id, exit.clone()))
+        });
+        let left: Vec<(ContainerId, Option<Exit>)> = left.collect();
+        left.into_iter().for_each(|(id, exit)| self.depart(at, id, exit));
+    }
+
+    /// A host fell silent: what it was to discard, and does not run, another can discard.
+    pub(in crate::fleet) fn evict_removals(&mut self, at: At, host: HostId) {
+        let stored: Vec<ContainerId> = self
+            .containers_on(host)
+            .filter(|vm| matches!(vm.state, VmState::Removing { charge: None, .. }))
+            .map(|vm| vm.id)
+            .collect();
+        for id in stored {
+            self.rehouse(at, id);
+        }
+    }
+
+    fn rehouse(&mut self, at: At, id: ContainerId) {
+        let Some(vm) = self.container(id) else { return };
+        let VmState::Removing { host: before, charge: None, exit } = &vm.state else { return };
+        let host = vm.datastore.and_then(|datastore| self.discarding_host(vm, datastore));
+        if host != *before {
+            let exit = exit.clone();
+            self.set_state(at, id, VmState::Removing { host, charge: None, exit });
+        }
+    }
+
+    fn remove_stored(&mut self, at: At, id: ContainerId, exit: Option<Exit>) {
+        let Some(vm) = self.container(id) else { return };
+        let stored = vm.datastore.filter(|_| vm.epoch > Epoch(0) || vm.visited);
+        let host = stored.and_then(|datastore| self.discarding_host(vm, datastore));
+        self.free_name(id);
+        if stored.is_some() {
+            self.set_state(at, id, VmState::Removing { host, charge: None, exit });
+        } else {
+            // A node makes the directory at the first start; before it there is nothing to discard.
+            self.depart(at, id, exit);
+        }
+    }
+
+    /// The last host if it will do, else the one with the least id.
+    fn discarding_host(&self, vm: &ContainerVm, datastore: DatastoreId) -> Option<HostId> {
+        let will_do = |id: &HostId| {
+            let reaches = self.host(*id).is_some_and(|host| {
+                is_connected(&host.state) && host.facts.datastores.contains_key(&datastore)
+            });
+            // What it says to have discarded could be either.
+            reaches && !self.has_leftover(*id, vm.id)
+        };
+        vm.last_host
+            .filter(will_do)
+            .or_else(|| self.datastore(datastore)?.hosts.iter().copied().find(will_do))
+    }
+
+    fn depart(&mut self, at: At, id: ContainerId, exit: Option<Exit>) {
+        self.drop_container(at, id);
+        self.departed.add(id, Departed { exit, at: at.time });
+    }
+
+    fn free_name(&mut self, id: ContainerId) {
+        let Some(vm) = self.containers.get(&id) else { return };
+        self.names.containers.remove(&(vm.endpoint(), vm.name.clone()));
+    }
+}
+
+pub(in crate::fleet) fn is_connected(state: &HostState) -> bool {
+    match state {
+        HostState::Connected { .. } => true,
+        HostState::Silent { .. } => false,
+    }
+}

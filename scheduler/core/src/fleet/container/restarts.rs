@@ -1,0 +1,241 @@
+//! Restart policies: whether an ended container VM is started again, and when.
+//!
+//! ```text
+//!  VmExited ── next() ──► Exited { due } ── the fleet's time is there ──► Waiting ──► as any start
+//! ```
+//! Promises: decided at the fact of the end, from facts alone, so that it holds whoever leads; the pause
+//! is Docker's: 100 ms, doubled up to a minute, and from the beginning after ten seconds that went well.
+//! Where its labels limit restarts and relocations, runs that end are counted host by host until one goes well.
+//! Does not: choose a host. Nor start anything while a roll call goes on.
+
+use crate::fleet::{At, Fleet};
+use berth_model::availability::Care;
+use berth_model::container::Ended;
+use berth_model::{
+    ContainerId, ContainerVm, EndpointId, Exit, FeatureLevel, HostId, Rejection, RestartPolicy,
+    Restarts, Timestamp, VmState,
+};
+
+const PAUSE_MIN_MS: u32 = 100;
+const PAUSE_MAX_MS: u32 = 60_000;
+/// The pause of one that the cell stops and starts on its own account, until it runs again. No client is told if that
+/// start fails, so its policy applies; twice this is the first pause.
+pub(in crate::fleet) const PAUSE_UNASKED_MS: u32 = PAUSE_MIN_MS / 2;
+/// A run that lasted so long was no failure of the start.
+const STEADY_MS: u64 = 10_000;
+/// What Docker shows for a container that could not be started.
+const NOT_STARTED: i32 = 128;
+/// More than any label allows relocations.
+const FAILED_HOSTS_MAX: usize = 101;
+
+/// How a run ended, as far as its restart policy cares.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::fleet) struct End {
+    pub code: i32,
+    /// `None` if its process never ran.
+    pub lasted_ms: Option<u64>,
+    /// A client wanted it to end.
+    pub wanted: bool,
+}
+
+/// What becomes of `before` when a run has ended `now`; it is started again if that has a `due`.
+pub(in crate::fleet) fn next(
+    policy: RestartPolicy,
+    before: Restarts,
+    end: End,
+    now: Timestamp,
+) -> Restarts {
+    let again = match policy {
+        RestartPolicy::No => false,
+        RestartPolicy::OnFailure { most } => {
+            end.code != 0 && most.is_none_or(|most| before.count < most)
+        }
+        RestartPolicy::Always | RestartPolicy::UnlessStopped => true,
+    };
+    // Of a start that a client asked for and that failed, the client is told.
+    let told = end.lasted_ms.is_none() && before.count == 0 && before.pause_ms != PAUSE_UNASKED_MS;
+    if !again || end.wanted || told {
+        return Restarts { due: None, ..before };
+    }
+    let steady = end.lasted_ms.is_some_and(|lasted| lasted >= STEADY_MS);
+    let pause_ms = match before.pause_ms {
+        _ if steady => PAUSE_MIN_MS,
+        0 => PAUSE_MIN_MS,
+        pause => pause.saturating_mul(2).min(PAUSE_MAX_MS),
+    };
+    Restarts {
+        count: before.count.saturating_add(1),
+        pause_ms,
+        due: Some(Timestamp(now.0.saturating_add(pause_ms.into()))),
+        held: false,
+    }
+}
+
+/// Of one that has ended only to be started again.
+pub(in crate::fleet) fn anew(before: Restarts) -> Restarts {
+    let pause_ms = if before.pause_ms == PAUSE_UNASKED_MS { PAUSE_UNASKED_MS } else { 0 };
+    Restarts { pause_ms, ..Restarts::default() }
+}
+
+impl Fleet {
+    /// The next `ContainerVm::failed_on` of one whose run has ended on `host`. If that was its last try, `restarts`
+    /// is due no more and `exit` says why.
+    pub(in crate::fleet) fn count_failure(
+        &self,
+        vm: &ContainerVm,
+        host: HostId,
+        end: End,
+        restarts: &mut Restarts,
+        exit: &mut Exit,
+    ) -> Box<[(HostId, u32)]> {
+        // Starts after the loss of a host have their own count: they fail for as long as its locks are kept.
+        let counts = self.feature_level >= FeatureLevel::AVAILABILITY && !self.is_recovering(vm.id);
+        let care = restarts.due.filter(|_| counts).map(|_| Care::of(&vm.spec));
+        let Some(care) = care.filter(|care| care.restarts.or(care.relocations).is_some()) else {
+            return Box::default();
+        };
+        let steady = end.lasted_ms.is_some_and(|lasted| lasted >= STEADY_MS);
+        let mut failed_on = if steady { Vec::new() } else { vm.failed_on.to_vec() };
+        let most = care.restarts.unwrap_or(0);
+        let here = failed_on.pop_if(|(last, failures)| *last == host && *failures <= most);
+        let failures = here.map_or(1, |(_, failures)| failures + 1);
+        failed_on.push((host, failures));
+        if let Some(relocations) = care.relocations
+            && failures > most
+            && failed_on.len() > relocations as usize
+        {
+            *restarts = Restarts { due: None, ..vm.restarts };
+            let before = if exit.error.is_empty() { "" } else { "; " };
+            exit.error = format!(
+                "{}{before}it stays down: berth.ha.restarts={most} and berth.ha.relocations={relocations} \
+                 are used up",
+                exit.error
+            );
+            return Box::default();
+        }
+        failed_on[failed_on.len().saturating_sub(FAILED_HOSTS_MAX)..].into()
+    }
+
+    /// Those whose pause is over wait for a place again.
+    pub(in crate::fleet) fn restart_due(&mut self) {
+        while self.roll_call.is_none()
+            && let Some((due, id)) = self.indexes.restarts.get_min().copied()
+            && due <= self.time
+        {
+            let at = At { index: self.index, time: self.time, endpoint: EndpointId::SYSTEM };
+            let exited = self.container(id).filter(|vm| matches!(vm.state, VmState::Exited { .. }));
+            let checked = exited.map(|vm| self.check_volumes(vm));
+            let taken = checked.map(|checked| checked.and_then(|()| self.take_ports(at, id)));
+            if let Some(Err(refused)) = taken {
+                self.fail_restart(at, id, &refused);
+                continue;
+            }
+            self.change_container(at, id, |vm| {
+                vm.restarts.due = None;
+                if let VmState::Exited { exit, started_at, finished_at } = &vm.state {
+                    let (exit, started_at, finished_at) = (exit.clone(), *started_at, *finished_at);
+                    let ended = Some(Ended { exit, started_at, finished_at });
+                    vm.state = VmState::Waiting { refused: None, ended };
+                }
+            });
+        }
+    }
+
+    /// Counts as a start that failed, so that the policy tries again later.
+    fn fail_restart(&mut self, at: At, id: ContainerId, refused: &Rejection) {
+        self.change_container(at, id, |vm| {
+            let end = End { code: NOT_STARTED, lasted_ms: None, wanted: false };
+            vm.restarts = next(vm.spec.restart, vm.restarts, end, at.time);
+            // This takes the place of the last run's end, and was no run.
+            if let VmState::Exited { started_at: Some(_), finished_at, .. } = &vm.state {
+                vm.ended_before = Some(*finished_at);
+            }
+            let exit = Exit { code: end.code, oom_killed: false, error: refused.to_string() };
+            vm.state = VmState::Exited { exit, started_at: None, finished_at: at.time };
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fleet::testing::*;
+    use berth_model::command::CommandBody;
+    use berth_model::{ContainerSpec, Epoch, Rejection};
+
+    const NOW: Timestamp = Timestamp(1_000_000);
+
+    /// The pauses after runs that ended with these codes after so many milliseconds.
+    fn check(policy: RestartPolicy, ends: &[(i32, u64)]) -> Vec<Option<u64>> {
+        let mut restarts = Restarts::default();
+        let mut pauses = Vec::new();
+        for (code, lasted) in ends {
+            let end = End { code: *code, lasted_ms: Some(*lasted), wanted: false };
+            restarts = next(policy, restarts, end, NOW);
+            pauses.push(restarts.due.map(|due| due.0 - NOW.0));
+        }
+        pauses
+    }
+
+    #[test]
+    fn pauses_double_up_to_a_minute_and_begin_anew_after_a_steady_run() {
+        let short = [(1, 5); 11];
+        let pauses: Vec<u64> = check(RestartPolicy::Always, &short).into_iter().flatten().collect();
+        assert_eq!(pauses[..4], [100, 200, 400, 800]);
+        assert_eq!(pauses[9..], [51_200, 60_000]);
+        let steady = check(RestartPolicy::Always, &[(1, 5), (1, 5), (1, 10_000)]);
+        assert_eq!(steady[2], Some(100));
+    }
+
+    #[test]
+    fn on_failure_counts_failures_and_stops_at_the_most() {
+        let twice = RestartPolicy::OnFailure { most: Some(2) };
+        assert_eq!(check(twice, &[(1, 5), (1, 5), (1, 5)]), [Some(100), Some(200), None]);
+        let any = RestartPolicy::OnFailure { most: None };
+        assert_eq!(check(any, &[(1, 5), (0, 5)]), [Some(100), None]);
+        assert_eq!(check(RestartPolicy::No, &[(1, 5)]), [None]);
+    }
+
+    fn always(cell: &mut Cell) -> Epoch {
+        let spec = ContainerSpec { restart: RestartPolicy::Always, ..spec(demand()) };
+        cell.create_spec(1, 100, spec);
+        cell.run(1, 1)
+    }
+
+    #[test]
+    fn an_end_is_followed_by_a_start_once_its_time_has_come() {
+        let mut cell = Cell::shared(1);
+        let epoch = always(&mut cell);
+        cell.exited(1, 1, epoch, 1);
+        assert_eq!(cell.state_name(1), "exited");
+        assert!(cell.fleet.container(vm_id(1)).unwrap().is_restarting());
+        let due = cell.fleet.next_expiry().expect("it is started again");
+        let refused = cell.apply(CommandBody::RemoveContainer { id: vm_id(1), force: false });
+        assert_eq!(refused, Err(Rejection::StillRunning(vm_id(1))));
+        cell.time = due.0;
+        cell.apply(CommandBody::Release { ids: Vec::new() }).unwrap();
+        assert_eq!(cell.state_name(1), "waiting");
+        let vm = cell.fleet.container(vm_id(1)).unwrap();
+        assert_eq!((vm.restarts.count, vm.is_restarting()), (1, true));
+    }
+
+    #[test]
+    fn who_was_stopped_by_hand_stays_down() {
+        let mut cell = Cell::shared(1);
+        let epoch = always(&mut cell);
+        cell.apply(CommandBody::StopContainer { id: vm_id(1), order: None }).unwrap();
+        cell.exited(1, 1, epoch, 143);
+        assert_eq!(cell.fleet.next_expiry(), None);
+        let epoch = cell.run(1, 1);
+        cell.apply(CommandBody::SignalContainer { id: vm_id(1), signal: 15 }).unwrap();
+        cell.exited(1, 1, epoch, 143);
+        assert_eq!(cell.fleet.next_expiry(), None);
+        // Another signal is no stop, and one that waits for its turn can be stopped too.
+        let epoch = cell.run(1, 1);
+        cell.apply(CommandBody::SignalContainer { id: vm_id(1), signal: 1 }).unwrap();
+        cell.exited(1, 1, epoch, 129);
+        assert!(cell.fleet.next_expiry().is_some());
+        cell.apply(CommandBody::StopContainer { id: vm_id(1), order: None }).unwrap();
+        assert_eq!(cell.fleet.next_expiry(), None);
+    }
+}

@@ -1,0 +1,411 @@
+//! What is found again from the objects at any time, kept so that nobody has to look for it: who
+//! is where, who waits, whose time ends next, sums by endpoint and cluster.
+//!
+//! Promises: equal to what [`Fleet::rebuild`] makes from the objects (checked by `invariants`);
+//! never stored. Does not: decide; the ledger calls it with every object that comes and goes.
+
+use super::books::Books;
+use super::events::state_code;
+use super::ledger::waits_for_place;
+use super::network::leases::Lease;
+use super::network::ports::Published;
+use super::rules::{Levels, Stand};
+use super::{Fleet, hash};
+use berth_model::network::{HostAddresses, Neighbour};
+use berth_model::{
+    Bytes, ClusterId, ContainerId, ContainerVm, DatastoreId, EndpointId, Held, Host, HostId,
+    HostPort, HostState, NetworkId, Protocol, Reservation, ReservationId, Resources, SwitchAddress,
+    Timestamp, Usage, VmState, Volume, VolumeId,
+};
+use imbl::{OrdMap, OrdSet};
+use std::net::{IpAddr, Ipv4Addr};
+use std::ops::{Deref, DerefMut};
+use std::sync::Arc;
+
+/// The order in which container VMs are placed: the most important first, then the oldest.
+pub(super) type Turn = (i32, u64, ContainerId);
+
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(super) struct Indexes {
+    /// Reservations that end by themselves, the next first.
+    pub expiries: OrdSet<(Timestamp, ReservationId)>,
+    /// Ended container VMs that are started again by themselves, the next first.
+    pub restarts: OrdSet<(Timestamp, ContainerId)>,
+    /// Reservations that a container VM is made on.
+    pub claims: OrdMap<ReservationId, ContainerId>,
+    /// Pending and waiting ones.
+    pub unplaced: OrdSet<Turn>,
+    pub unplaced_of: OrdMap<EndpointId, OrdSet<Turn>>,
+    /// Being removed, and no connected host reaches what they left behind.
+    pub homeless: OrdSet<ContainerId>,
+    /// Container VMs by the volumes that they name; none stands without any.
+    pub volume_users: OrdMap<VolumeId, OrdSet<ContainerId>>,
+    /// Those of which a job goes on.
+    pub volumes_at_work: OrdSet<VolumeId>,
+    /// What volumes are charged, by endpoint and label of their store; none stands at nothing.
+    pub store_usage: OrdMap<(EndpointId, String), Bytes>,
+    pub networks: OrdSet<(EndpointId, NetworkId)>,
+    /// Which network has which number.
+    pub numbers: OrdMap<u32, NetworkId>,
+    /// Addresses and MACs on networks, with who holds them or wishes for them; see `leases`.
+    pub leases: OrdSet<(NetworkId, Lease, ContainerId)>,
+    /// No address of the network below it is free. It spares a search and says nothing else, so that replicas
+    /// agree whatever it is.
+    pub free: OrdMap<NetworkId, u32>,
+    /// Ports of hosts that are held; see `ports`.
+    pub published: OrdMap<HostPort, Arc<Published>>,
+    /// Of those that are drawn for every address, none below it is free. Says no more than `free`
+    /// does.
+    pub free_ports: OrdMap<Protocol, u16>,
+    /// Who runs on which network or is about to.
+    pub neighbours: OrdMap<(NetworkId, Ipv4Addr), Arc<Neighbour>>,
+    /// Where switches of hosts are reached, and in which cluster.
+    pub switches: OrdMap<HostId, (ClusterId, SwitchAddress)>,
+    pub switch_keys: OrdSet<([u8; 32], HostId)>,
+    pub host_addresses: OrdMap<HostId, Arc<HostAddresses>>,
+    /// The same, by address.
+    pub addresses: OrdSet<(IpAddr, HostId)>,
+    /// Ports that hosts need themselves.
+    pub own_ports: OrdSet<(u16, HostId)>,
+    /// What endpoints hold; none stands at nothing.
+    pub usage: OrdMap<EndpointId, Usage>,
+    pub loads: OrdMap<ClusterId, ClusterLoad>,
+    /// By state, in the order of `VmState::NAMES`.
+    pub counts: [u64; VmState::NAMES.len()],
+    pub hosts: HostCounts,
+    /// When each host's assignment may last have changed.
+    pub host_changes: OrdSet<(u64, HostId)>,
+    pub opportunity: u64,
+    /// Index and number of the last change of hosts, policies or rules.
+    pub topology: (u64, u64),
+}
+
+/// A host, and the container VMs there. What is charged lies in the books.
+///
+/// `Eq` lets the difference of two fleets tell a shared record by its pointer.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct HostRecord {
+    pub host: Host,
+    /// Container VMs that its assignment speaks of.
+    pub vms: OrdSet<ContainerId>,
+    /// Index at which its assignment may last have changed.
+    pub changed: u64,
+}
+
+impl HostRecord {
+    pub fn new(host: Host) -> Self {
+        Self { host, vms: OrdSet::new(), changed: 0 }
+    }
+}
+
+impl Deref for HostRecord {
+    type Target = Host;
+    fn deref(&self) -> &Host {
+        &self.host
+    }
+}
+
+impl DerefMut for HostRecord {
+    fn deref_mut(&mut self) -> &mut Host {
+        &mut self.host
+    }
+}
+
+/// A reservation with its part of the state hash, which is needed again when it ends.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct ReservationRecord {
+    held: Reservation,
+    pub hash: u64,
+    /// Its host's.
+    pub row: u32,
+}
+
+impl ReservationRecord {
+    /// `wish` is the hash of its wish.
+    pub fn new(held: Reservation, wish: u64) -> Self {
+        let hash = hash::reservation(&held, wish);
+        Self { held, hash, row: u32::MAX }
+    }
+}
+
+impl Deref for ReservationRecord {
+    type Target = Reservation;
+    fn deref(&self) -> &Reservation {
+        &self.held
+    }
+}
+
+/// How many hosts are in which state. One in maintenance is connected or silent too.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct HostCounts {
+    pub connected: u64,
+    pub silent: u64,
+    pub maintenance: u64,
+}
+
+/// Sums over the hosts of a cluster that are connected and not in maintenance.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ClusterLoad {
+    pub hosts: u32,
+    /// What may be charged.
+    pub limit: Resources,
+    pub charged: Resources,
+}
+
+impl HostCounts {
+    fn of(host: &Host) -> HostCounts {
+        let (connected, silent) = match host.state {
+            HostState::Connected { .. } => (1, 0),
+            HostState::Silent { .. } => (0, 1),
+        };
+        HostCounts { connected, silent, maintenance: u64::from(host.maintenance) }
+    }
+
+    pub(super) fn add(&mut self, host: &Host) {
+        let one = HostCounts::of(host);
+        self.connected += one.connected;
+        self.silent += one.silent;
+        self.maintenance += one.maintenance;
+    }
+
+    pub(super) fn take(&mut self, host: &Host) {
+        let one = HostCounts::of(host);
+        self.connected -= one.connected;
+        self.silent -= one.silent;
+        self.maintenance -= one.maintenance;
+    }
+}
+
+impl Indexes {
+    pub fn add_reservation(&mut self, held: &Reservation) {
+        if let Some(until) = held.expires_at {
+            self.expiries.insert((until, held.id));
+        }
+    }
+
+    pub fn take_reservation(&mut self, held: &Reservation) {
+        if let Some(until) = held.expires_at {
+            self.expiries.remove(&(until, held.id));
+        }
+    }
+
+    /// Notes which volumes a container VM names, which stay the same for its life.
+    pub fn add_user(&mut self, vm: &ContainerVm) {
+        for id in vm.spec.mounted().into_keys() {
+            self.volume_users.entry(id).or_default().insert(vm.id);
+        }
+    }
+
+    pub fn take_user(&mut self, vm: &ContainerVm) {
+        for id in vm.spec.mounted().into_keys() {
+            let Some(users) = self.volume_users.get_mut(&id) else { continue };
+            users.remove(&vm.id);
+            if users.is_empty() {
+                self.volume_users.remove(&id);
+            }
+        }
+    }
+
+    pub fn add_volume(&mut self, volume: &Volume) {
+        if volume.work().is_some() {
+            self.volumes_at_work.insert(volume.id);
+        }
+        let charge = volume.charge();
+        if charge > Bytes::ZERO {
+            let store = (volume.endpoint(), volume.store.clone());
+            *self.store_usage.entry(store).or_default() += charge;
+        }
+    }
+
+    pub fn take_volume(&mut self, volume: &Volume) {
+        self.volumes_at_work.remove(&volume.id);
+        let store = (volume.endpoint(), volume.store.clone());
+        let Some(usage) = self.store_usage.get_mut(&store) else { return };
+        *usage -= volume.charge();
+        if *usage == Bytes::ZERO {
+            self.store_usage.remove(&store);
+        }
+    }
+
+    fn add_container(&mut self, vm: &ContainerVm) {
+        if let Some(due) = vm.restarts.due {
+            self.restarts.insert((due, vm.id));
+        }
+        if waits_for_place(&vm.state) {
+            self.unplaced.insert(turn(vm));
+            self.unplaced_of.entry(vm.endpoint()).or_default().insert(turn(vm));
+        }
+        if is_homeless(&vm.state) {
+            self.homeless.insert(vm.id);
+        }
+        self.counts[usize::from(state_code(&vm.state))] += 1;
+    }
+
+    fn take_container(&mut self, vm: &ContainerVm) {
+        if let Some(due) = vm.restarts.due {
+            self.restarts.remove(&(due, vm.id));
+        }
+        if waits_for_place(&vm.state) {
+            self.unplaced.remove(&turn(vm));
+            if let Some(waiting) = self.unplaced_of.get_mut(&vm.endpoint()) {
+                waiting.remove(&turn(vm));
+                if waiting.is_empty() {
+                    self.unplaced_of.remove(&vm.endpoint());
+                }
+            }
+        }
+        if is_homeless(&vm.state) {
+            self.homeless.remove(&vm.id);
+        }
+        self.counts[usize::from(state_code(&vm.state))] -= 1;
+    }
+}
+
+/// The host whose assignment speaks of the container VM.
+pub(super) fn assigned_host(state: &VmState) -> Option<HostId> {
+    match state {
+        VmState::Starting { host, .. } | VmState::Running { host, .. } => Some(*host),
+        VmState::Removing { host, .. } => *host,
+        VmState::Pending { .. }
+        | VmState::Created
+        | VmState::Waiting { .. }
+        | VmState::Exited { .. } => None,
+    }
+}
+
+/// What a reservation takes of datastores, disk by disk.
+pub(super) fn disks_of(held: &Reservation) -> impl Iterator<Item = (DatastoreId, Bytes)> {
+    let (demand, place) = (&held.wish.demand, &held.place);
+    let delta = place.delta.map(|delta| (delta, demand.disk));
+    let others = place.disks.iter().copied().zip(demand.disks.iter().map(|disk| disk.size));
+    delta.into_iter().chain(others)
+}
+
+fn turn(vm: &ContainerVm) -> Turn {
+    (-i32::from(vm.spec.demand.priority), vm.meta.created, vm.id)
+}
+
+fn is_homeless(state: &VmState) -> bool {
+    matches!(state, VmState::Removing { host: None, .. })
+}
+
+impl Fleet {
+    /// The host's assignment may differ from now on.
+    pub(super) fn mark_host(&mut self, id: HostId, index: u64) {
+        let Some(record) = self.hosts.get_mut(&id) else { return };
+        if record.changed == index {
+            return;
+        }
+        let record = Arc::make_mut(record);
+        self.indexes.host_changes.remove(&(record.changed, id));
+        record.changed = index;
+        self.indexes.host_changes.insert((index, id));
+    }
+
+    pub(super) fn index_container(&mut self, index: u64, vm: &ContainerVm) {
+        self.indexes.add_container(vm);
+        self.announce(vm);
+        let Some(host) = assigned_host(&vm.state) else { return };
+        if let Some(record) = self.hosts.get_mut(&host) {
+            Arc::make_mut(record).vms.insert(vm.id);
+        }
+        self.mark_host(host, index);
+    }
+
+    pub(super) fn unindex_container(&mut self, index: u64, vm: &ContainerVm) {
+        self.indexes.take_container(vm);
+        self.withdraw(vm);
+        let Some(host) = assigned_host(&vm.state) else { return };
+        if let Some(record) = self.hosts.get_mut(&host) {
+            Arc::make_mut(record).vms.remove(&vm.id);
+        }
+        self.mark_host(host, index);
+    }
+
+    /// Makes names, indexes, counts and the hash from the objects of a snapshot. Every host counts
+    /// as changed and every refusal as worth another try: a new reader knows nothing yet.
+    pub(super) fn rebuild(&mut self) {
+        self.indexes =
+            Indexes { opportunity: self.index, topology: (self.index, 0), ..Indexes::default() };
+        self.levels = Levels::default();
+        self.books = Books::default();
+        let hosts: Vec<Arc<HostRecord>> = self.hosts.values().cloned().collect();
+        for host in &hosts {
+            let row = self.books.enter(host.id);
+            let bare = Host { held: Held::default(), row, ..host.host.clone() };
+            let record = HostRecord { changed: self.index, ..HostRecord::new(bare) };
+            self.hosts.insert(host.id, Arc::new(record));
+            self.indexes.hosts.add(host);
+            self.indexes.put_switch(host, None);
+            self.indexes.host_changes.insert((self.index, host.id));
+            self.levels.put(host.id, Stand::of(host, false));
+        }
+        for host in &hosts {
+            if self.is_kept(host) {
+                self.levels.put(host.id, Stand::of(host, true));
+            }
+        }
+        let clusters: Vec<ClusterId> = self.clusters.keys().copied().collect();
+        for cluster in clusters {
+            self.reload_cluster(cluster);
+        }
+        for network in self.networks.values() {
+            self.indexes.add_network(network);
+        }
+        let containers: Vec<Arc<ContainerVm>> = self.containers.values().cloned().collect();
+        for vm in containers {
+            self.index_container(self.index, &vm);
+            self.indexes.add_user(&vm);
+            self.indexes.add_leases(&vm);
+            if let Some(id) = vm.reservation.filter(|id| self.reservations.contains_key(id)) {
+                self.indexes.claims.insert(id, vm.id);
+            }
+            self.rebuild_usage(vm.endpoint(), usage_of(&vm));
+        }
+        let reservations: Vec<_> = self.reservations.values().cloned().collect();
+        for held in reservations {
+            self.indexes.add_reservation(&held);
+            let claimed = self.indexes.claims.contains_key(&held.id);
+            self.rebuild_usage(held.meta.endpoint, usage_of_reservation(&held, claimed));
+        }
+        let volumes: Vec<_> = self.volumes.values().cloned().collect();
+        for volume in volumes {
+            self.indexes.add_volume(&volume);
+            let usage = Usage { disk: volume.charge(), ..Usage::default() };
+            self.rebuild_usage(volume.endpoint(), usage);
+        }
+        self.refill_books();
+        self.rebuild_names();
+        self.recount_all();
+        self.hash = self.fresh_hash();
+    }
+
+    fn rebuild_usage(&mut self, endpoint: EndpointId, more: Usage) {
+        if more == Usage::default() {
+            return;
+        }
+        let usage = self.indexes.usage.entry(endpoint).or_default();
+        usage.cpu += more.cpu;
+        usage.memory += more.memory;
+        usage.disk += more.disk;
+        usage.containers += more.containers;
+    }
+}
+
+fn usage_of(vm: &ContainerVm) -> Usage {
+    let charge = vm.state.charged().map_or(Resources::default(), |(_, charge)| charge);
+    let disk = vm.spec.demand.disk_total();
+    Usage { cpu: charge.cpu, memory: charge.memory, disk, containers: 1 }
+}
+
+/// A claimed one counts as the container VM that claims it, but for cpu and memory.
+fn usage_of_reservation(held: &Reservation, claimed: bool) -> Usage {
+    if held.is_for_migration() {
+        return Usage::default();
+    }
+    let Resources { cpu, memory } = held.charge;
+    if claimed {
+        return Usage { cpu, memory, ..Usage::default() };
+    }
+    Usage { cpu, memory, disk: held.wish.demand.disk_total(), containers: 1 }
+}

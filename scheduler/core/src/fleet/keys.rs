@@ -1,0 +1,139 @@
+//! Idempotency keys: one key, one effect.
+//!
+//! Promises: a command that comes again under its key gets the answer of the first time and
+//! changes nothing; another command under the same key is refused. Keys are forgotten ten minutes
+//! of leader time after their use, and the oldest sooner when there are more than [`KEYS_MAX`]: as
+//! many as a cell commits in a minute at the most. Fleeting keys, which no client knows, are forgotten
+//! after [`FLEETING`]. Reservations that have ended are kept here too, under their ids, if their
+//! request can come again: see `reservations`. Does not: keep rejections. A rejected command changed
+//! nothing, so trying it again is harmless.
+//!
+//! Cells below [`FeatureLevel::LASTING_KEYS`] have room for fewer, and make no difference between them.
+
+use super::hash::{self, Sum};
+use berth_model::change::{Answer, Change};
+use berth_model::command::{CommandBody, Principal};
+use berth_model::{EndpointId, FeatureLevel, IdempotencyKey, Rejection, Timestamp};
+use imbl::{OrdMap, OrdSet};
+use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
+use std::time::Duration;
+
+pub(super) const KEYS_MAX: usize = 524_288;
+/// Of cells below [`FeatureLevel::LASTING_KEYS`].
+const KEYS_MAX_ONCE: usize = 65_536;
+pub(super) const KEPT_MS: u64 = 10 * 60 * 1000;
+
+/// How long a command without a client's key may be tried for.
+pub const FLEETING: Duration = Duration::from_secs(30);
+const FLEETING_MS: u64 = FLEETING.as_millis() as u64;
+
+pub(super) type Fingerprint = [u8; 32];
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(super) struct Kept {
+    pub fingerprint: Fingerprint,
+    pub change: Change,
+    /// It is forgotten [`KEPT_MS`] later; before its use, for one that is forgotten sooner.
+    pub used_at: Timestamp,
+}
+
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(super) struct Keys {
+    kept: OrdMap<IdempotencyKey, Kept>,
+    /// The same, oldest first.
+    by_age: OrdSet<(Timestamp, IdempotencyKey)>,
+    hash: Sum,
+}
+
+/// What makes two requests the same: who asks, for which endpoint, for what. Nobody can come with
+/// another command under a fleeting key.
+pub(super) fn fingerprint(
+    level: FeatureLevel,
+    key: &IdempotencyKey,
+    principal: &Principal,
+    endpoint: EndpointId,
+    body: &CommandBody,
+) -> Fingerprint {
+    if is_fleeting(level, key) {
+        return Fingerprint::default();
+    }
+    Sha256::digest(berth_wire::codec::encode(&(principal, endpoint, body))).into()
+}
+
+fn is_fleeting(level: FeatureLevel, key: &IdempotencyKey) -> bool {
+    level >= FeatureLevel::LASTING_KEYS && key.is_fleeting()
+}
+
+impl Keys {
+    pub fn has(&self, key: &IdempotencyKey) -> bool {
+        self.kept.contains_key(key)
+    }
+
+    /// The answer to a command whose key was used before.
+    pub fn answer(
+        &self,
+        level: FeatureLevel,
+        key: &IdempotencyKey,
+        fingerprint: &Fingerprint,
+    ) -> Option<Answer> {
+        let kept = self.kept.get(key)?;
+        // The first try of one that is fleeting now may have come when there was no such thing.
+        Some(if kept.fingerprint == *fingerprint || is_fleeting(level, key) {
+            Ok(kept.change.clone())
+        } else {
+            Err(Rejection::KeyReused)
+        })
+    }
+
+    pub fn keep(
+        &mut self,
+        level: FeatureLevel,
+        key: IdempotencyKey,
+        (fingerprint, change): (Fingerprint, Change),
+        now: Timestamp,
+    ) {
+        let early = if is_fleeting(level, &key) { KEPT_MS - FLEETING_MS } else { 0 };
+        let used_at = Timestamp(now.0.saturating_sub(early));
+        self.put(key, Kept { fingerprint, change, used_at });
+        let most = if level < FeatureLevel::LASTING_KEYS { KEYS_MAX_ONCE } else { KEYS_MAX };
+        while self.kept.len() > most {
+            let Some((used_at, oldest)) = self.by_age.get_min().copied() else { break };
+            self.forget(used_at, oldest);
+        }
+    }
+
+    pub fn put(&mut self, key: IdempotencyKey, kept: Kept) {
+        let used_at = kept.used_at;
+        self.hash.add(hash::kept(&(key, &kept)));
+        if let Some(before) = self.kept.insert(key, kept) {
+            self.hash.take(hash::kept(&(key, &before)));
+            self.by_age.remove(&(before.used_at, key));
+        }
+        self.by_age.insert((used_at, key));
+    }
+
+    pub fn expire(&mut self, now: Timestamp) {
+        while let Some((used_at, key)) = self.by_age.get_min().copied() {
+            if used_at.0.saturating_add(KEPT_MS) > now.0 {
+                break;
+            }
+            self.forget(used_at, key);
+        }
+    }
+
+    fn forget(&mut self, used_at: Timestamp, key: IdempotencyKey) {
+        self.by_age.remove(&(used_at, key));
+        if let Some(kept) = self.kept.remove(&key) {
+            self.hash.take(hash::kept(&(key, &kept)));
+        }
+    }
+
+    pub fn hash(&self) -> Sum {
+        self.hash
+    }
+
+    pub fn iter(&self) -> impl Iterator<Item = (&IdempotencyKey, &Kept)> {
+        self.kept.iter()
+    }
+}

@@ -1,0 +1,364 @@
+//! The replicated state: everything that the cell knows, and the one function that changes it.
+//!
+//! Promises: [`Fleet::apply`] is total and deterministic; it reads no clock, draws no number and
+//! does no IO. A rejection changes nothing but the index, the time, and what that time lets
+//! expire. Sums (what hosts and datastores are charged) equal their parts after every command;
+//! `check_invariants` says so in the tests. A clone is a copy of a few pointers.
+//!
+//! Does not: choose. Where something is to go is decided by `placement` and comes in as a `Place`
+//! command; here it is checked again. But `removal` picks any host that reaches the datastore to
+//! discard what is left, and `availability` the order of restarts and the place of a replaced delta.
+//!
+//! One file a kind of object; whatever changes a container VM goes through `ledger`, which keeps
+//! sums and indexes.
+
+pub mod admit;
+mod auth;
+mod books;
+mod cell;
+mod cluster;
+mod container;
+mod diff;
+mod events;
+mod foresee;
+pub mod format;
+mod hash;
+mod indexes;
+mod invariants;
+mod keys;
+mod ledger;
+mod names;
+mod network;
+mod query;
+mod reservations;
+pub mod rules;
+pub mod snapshot;
+#[cfg(any(test, feature = "testing"))]
+pub mod testing;
+#[cfg(test)]
+mod tests;
+mod volume;
+
+pub use books::{HostLoad, LoadChange};
+pub use cell::roll_call::{ORPHAN_OF, RollCall};
+pub use cell::speakers::Speaker;
+pub use cluster::datastores::DatastoreTroubles;
+pub use container::departed::Departed;
+pub(crate) use container::migrations::{Traveller, immovable};
+pub use diff::Diff;
+pub use events::Compacted;
+pub(crate) use foresee::HostBooks;
+pub use indexes::{ClusterLoad, HostCounts};
+pub use keys::FLEETING;
+pub use network::Whereabouts;
+pub(crate) use network::ports::Published;
+pub use query::{Prefixed, ReservationsByHost};
+
+use auth::revocations::Revoked;
+use auth::tokens::Tokens;
+use berth_model::change::{Answer, Change};
+use berth_model::command::{Command, CommandBody, Condition};
+use berth_model::{
+    CellId, Cluster, ClusterId, ContainerId, ContainerVm, Datastore, DatastoreId, Endpoint,
+    EndpointId, FeatureLevel, HostId, IdempotencyKey, Image, ImageId, Incarnation, Meta, Network,
+    NetworkId, Rejection, ReservationId, Subject, Timestamp, Volume, VolumeId, VolumeSchedule,
+    VolumeStore,
+};
+use berth_wire::planted::{self, Bug};
+use books::Books;
+use container::departed::DepartedLog;
+use container::happenings::HappeningLog;
+use events::EventLog;
+use imbl::OrdMap;
+use indexes::{HostRecord, Indexes, ReservationRecord};
+use keys::Keys;
+use names::Names;
+use rules::{Group, GroupKey, Levels, RuleBook};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+/// Everything that a cell knows as of one index.
+#[derive(Clone, Debug, Default)]
+pub struct Fleet {
+    index: u64,
+    time: Timestamp,
+    cell: Option<CellId>,
+    incarnation: Incarnation,
+    clusters: OrdMap<ClusterId, Arc<Cluster>>,
+    endpoints: OrdMap<EndpointId, Arc<Endpoint>>,
+    hosts: OrdMap<HostId, Arc<HostRecord>>,
+    datastores: OrdMap<DatastoreId, Arc<Datastore>>,
+    /// One record an endpoint that sees the image; the bytes on datastores are shared.
+    images: OrdMap<(ImageId, EndpointId), Arc<Image>>,
+    containers: OrdMap<ContainerId, Arc<ContainerVm>>,
+    reservations: OrdMap<ReservationId, Arc<ReservationRecord>>,
+    volumes: OrdMap<VolumeId, Arc<Volume>>,
+    /// By endpoint and label.
+    volume_stores: OrdMap<(EndpointId, String), Arc<VolumeStore>>,
+    /// By endpoint and name.
+    volume_schedules: OrdMap<(EndpointId, String), Arc<VolumeSchedule>>,
+    networks: OrdMap<NetworkId, Arc<Network>>,
+    /// The rules; how they are found is derived from them.
+    rules: RuleBook,
+    departed: DepartedLog,
+    keys: Keys,
+    events: EventLog,
+    /// What owners of endpoints are told.
+    happenings: HappeningLog,
+    /// Of clusters that keep room for restarts.
+    promises: OrdMap<ClusterId, cluster::promises::Promise>,
+    availability: cluster::availability::Availability,
+    migrations: container::migrations::Migrations,
+    /// After a restore, until every host has answered.
+    roll_call: Option<RollCall>,
+    feature_level: FeatureLevel,
+    /// What replicas said of themselves.
+    speakers: OrdMap<u64, Speaker>,
+    tokens: Tokens,
+    revoked: Revoked,
+    // What follows is derived from the objects and not in snapshots.
+    names: Names,
+    indexes: Indexes,
+    levels: Levels,
+    /// What hosts hold.
+    books: Books,
+    /// Counts of what is placed, for rules.
+    groups: OrdMap<GroupKey, Arc<Group>>,
+    /// Over all objects above but those that hold a sum of their own.
+    hash: hash::Sum,
+}
+
+/// Where in the log a command stands, and for whom it speaks.
+#[derive(Clone, Copy, Debug)]
+struct At {
+    index: u64,
+    time: Timestamp,
+    endpoint: EndpointId,
+}
+
+impl At {
+    fn meta(self, endpoint: EndpointId, labels: BTreeMap<String, String>) -> Meta {
+        Meta { endpoint, created: self.index, modified: self.index, created_at: self.time, labels }
+    }
+
+    /// Whether the command may touch what `owner` owns.
+    fn may_touch(self, owner: EndpointId) -> bool {
+        self.endpoint == EndpointId::SYSTEM || self.endpoint == owner
+    }
+}
+
+impl Fleet {
+    /// Applies one committed command. Several commands of one batch share an index and a time;
+    /// `time` is stamped by the leader.
+    pub fn apply(&mut self, index: u64, time: Timestamp, command: Command) -> Answer {
+        self.advance(index, time);
+        let Command {
+            principal,
+            endpoint,
+            request: _,
+            traceparent: _,
+            key,
+            deadline,
+            condition,
+            body,
+        } = command;
+        let level = self.feature_level;
+        let key = key.map(|key| (key, keys::fingerprint(level, &key, &principal, endpoint, &body)));
+        if let Some((key, fingerprint)) = &key
+            && let Some(answer) = self.keys.answer(level, key, fingerprint)
+            && !planted::is(Bug::KeyForgotten)
+        {
+            return answer;
+        }
+        self.check_principal(&principal)?;
+        if deadline.is_some_and(|deadline| deadline < self.time) {
+            return Err(Rejection::DeadlinePassed);
+        }
+        if let Some(condition) = condition {
+            self.check_condition(condition)?;
+        }
+        let at = At { index: self.index, time: self.time, endpoint };
+        let change = self.carry_out(at, body)?;
+        self.recover(At { endpoint: EndpointId::SYSTEM, ..at });
+        self.start_due(at);
+        if let Some((key, fingerprint)) = key {
+            self.keys.keep(level, key, (fingerprint, change.clone()), self.time);
+        }
+        Ok(change)
+    }
+
+    /// Whether a command with this key was applied, and that is still remembered.
+    pub fn has_done(&self, key: &IdempotencyKey) -> bool {
+        self.keys.has(key)
+    }
+
+    /// Index and time go on even where nothing else does, and with the time go the things that
+    /// are kept for a while only.
+    fn advance(&mut self, index: u64, time: Timestamp) {
+        self.index = self.index.max(index);
+        self.time = self.time.max(time);
+        self.keys.expire(self.time);
+        self.departed.expire(self.time);
+        self.tokens.expire(self.time);
+        self.revoked.expire(self.time);
+        self.expire_reservations();
+        self.restart_due();
+    }
+
+    /// An object that is gone was last changed never.
+    fn check_condition(&self, condition: Condition) -> Result<(), Rejection> {
+        let modified = match condition.subject {
+            Subject::Cluster(id) => self.cluster(id).map(|one| one.meta.modified),
+            Subject::Host(id) => self.host(id).map(|one| one.meta.modified),
+            Subject::Datastore(id) => self.datastore(id).map(|one| one.meta.modified),
+            Subject::Endpoint(id) => self.endpoint(id).map(|one| one.meta.modified),
+            Subject::Image(id) => {
+                let owners = self.images_of(EndpointId::SYSTEM).filter(|image| image.id == id);
+                owners.map(|image| image.meta.modified).max()
+            }
+            Subject::ContainerVm(id) => self.container(id).map(|one| one.meta.modified),
+            Subject::Reservation(id) => self.reservation(id).map(|one| one.meta.modified),
+            Subject::Rule(id) => self.rule(id).map(|one| one.meta.modified),
+            Subject::Volume(id) => self.volume(id).map(|one| one.meta.modified),
+        };
+        let modified = modified.unwrap_or(0);
+        if modified == condition.modified {
+            return Ok(());
+        }
+        Err(Rejection::ConditionFailed { modified })
+    }
+
+    fn carry_out(&mut self, at: At, body: CommandBody) -> Answer {
+        if let CommandBody::FoundCell { bootstrap, level } = body {
+            return self.found_cell(at, bootstrap, level);
+        }
+        if let CommandBody::Bootstrap(bootstrap) = body {
+            return self.bootstrap(at, bootstrap);
+        }
+        if self.cell.is_none() {
+            return Err(Rejection::NotBootstrapped);
+        }
+        self.check_roll_call(&body)?;
+        self.check_level(body.level())?;
+        match body {
+            CommandBody::Bootstrap(_) | CommandBody::FoundCell { .. } => Ok(Change::Nothing),
+            CommandBody::CreateCluster { id, name, policy } => {
+                self.create_cluster(at, id, name, policy)
+            }
+            CommandBody::CreateEndpoint { id, name, defaults } => {
+                self.create_endpoint(at, id, name, defaults)
+            }
+            CommandBody::HostSeen { host, facts } => self.host_seen(at, host, *facts),
+            CommandBody::HostSilent { host } => self.host_silent(at, host),
+            CommandBody::SetMaintenance { host, maintenance } => {
+                self.set_maintenance(at, host, maintenance)
+            }
+            CommandBody::RecordImage(image) => self.record_image(at, *image),
+            CommandBody::CreateContainer(new) => self.create_container(at, *new),
+            CommandBody::StartContainer { id } => self.start_container(at, id),
+            CommandBody::StopContainer { id, order } => self.stop_container(at, id, order),
+            CommandBody::RemoveContainer { id, force } => self.remove_container(at, id, force),
+            CommandBody::Place { planned, items } => {
+                let items = items.into_iter().map(|item| self.place(at, planned, item)).collect();
+                Ok(Change::Placed { items })
+            }
+            CommandBody::Observe { host, facts } => self.observe(at, host, facts),
+            CommandBody::SetPolicy { cluster, policy } => {
+                self.set_policy(at, cluster, policy, None)
+            }
+            CommandBody::RemoveCluster { cluster } => self.remove_cluster(at, cluster),
+            CommandBody::RemoveHost { host } => self.remove_host(at, host),
+            CommandBody::ConfigureEndpoint { id, defaults, quota } => {
+                self.set_up_endpoint(at, id, defaults, quota, None)
+            }
+            CommandBody::RemoveEndpoint { id } => self.remove_endpoint(at, id),
+            CommandBody::CreateRule(new) => self.create_rule(at, *new),
+            CommandBody::ReplaceRule { id, spec } => self.replace_rule(at, id, spec),
+            CommandBody::RemoveRule { id } => self.remove_rule(at, id),
+            CommandBody::Reserve(reserve) => self.reserve(at, *reserve),
+            CommandBody::Release { ids } => self.release(at, &ids),
+            CommandBody::Extend { id, expires_at } => self.extend(at, id, expires_at),
+            CommandBody::GiveUpHost { host } => self.give_up_host(at, host),
+            CommandBody::ReplicaSpeaks { replica, newest, nodes, certified_at } => {
+                self.replica_speaks(at, replica, Speaker { newest, nodes, certified_at })
+            }
+            CommandBody::RaiseLevel { to, replicas } => self.raise_level(at, to, &replicas),
+            CommandBody::CreateToken(new) => self.create_token(at, *new),
+            CommandBody::RevokeToken { id } => self.revoke_token(id),
+            CommandBody::SpendToken { id } => self.spend_token(at, id),
+            CommandBody::PauseContainer { id, paused } => self.pause_container(at, id, paused),
+            CommandBody::RenameContainer { id, name } => self.rename_container(at, id, name),
+            CommandBody::ReplicaLeft { replica } => self.replica_left(at, replica),
+            CommandBody::RevokeCertificates { holder, until, longest_ms } => {
+                self.revoke_certificates(at, holder, until, longest_ms)
+            }
+            CommandBody::UpdateContainer { id, update } => {
+                self.update_container(at, id, &update, None)
+            }
+            CommandBody::SignalContainer { id, signal } => self.signal_container(at, id, signal),
+            CommandBody::VisitContainer { id } => self.visit_container(at, id),
+            CommandBody::Tell { told } => {
+                told.into_iter().for_each(|told| self.happened(at, at.endpoint, told));
+                Ok(Change::Nothing)
+            }
+            CommandBody::TagImage { id, reference } => self.tag_image(at, id, reference),
+            CommandBody::RemoveImage(removed) => self.remove_image(at, *removed),
+            CommandBody::RestartContainer { id, order } => self.restart_container(at, id, order),
+            CommandBody::SetUpEndpoint { id, defaults, quota, cold_boot } => {
+                self.set_up_endpoint(at, id, defaults, quota, Some(cold_boot))
+            }
+            CommandBody::CreateVolume(new) => self.create_volume(at, *new),
+            CommandBody::RemoveVolume { id, keep } => self.remove_volume(at, id, keep),
+            CommandBody::VolumeGone { id } => self.volume_gone(at, id),
+            CommandBody::ResizeVolume { id, size } => self.resize_volume(at, id, size),
+            CommandBody::SetVolumeStore { endpoint, label, store } => {
+                self.set_volume_store(at, endpoint, label, store.map(|store| *store))
+            }
+            CommandBody::SetDatastoreMaintenance { datastore, maintenance } => {
+                self.set_datastore_maintenance(at, datastore, maintenance)
+            }
+            CommandBody::StartVolumeJob { id, work } => self.start_volume_job(at, id, *work),
+            CommandBody::TellVolumeJob { id, since, report } => {
+                self.tell_volume_job(at, id, since, *report)
+            }
+            CommandBody::SetVolumeSchedule { endpoint, name, schedule } => {
+                self.set_volume_schedule(at, endpoint, name, schedule.map(|schedule| *schedule))
+            }
+            CommandBody::LabelVolume { id, labels } => self.label_volume(at, id, labels),
+            CommandBody::ForgetDatastore { datastore } => self.forget_datastore(at, datastore),
+            CommandBody::CreateNetwork(new) => self.create_network(at, *new),
+            CommandBody::RemoveNetwork { id } => self.remove_network(at, id),
+            CommandBody::ConnectContainer { id, nic } => self.connect_container(at, id, *nic),
+            CommandBody::DisconnectContainer { id, network } => {
+                self.disconnect_container(at, id, network)
+            }
+            CommandBody::SetUpCluster { cluster, policy, ports_where_it_runs } => {
+                self.set_policy(at, cluster, policy, Some(ports_where_it_runs))
+            }
+            CommandBody::SetUpContainer { id, update, docker_request } => {
+                self.update_container(at, id, &update, Some(docker_request))
+            }
+            CommandBody::SetAvailability { cluster, policy } => {
+                self.set_availability(at, cluster, *policy)
+            }
+            CommandBody::JudgeHost { incident, finding, evidence } => {
+                self.judge_host(at, incident, finding, evidence)
+            }
+            CommandBody::FenceHost { incident } => self.fence_host(at, incident),
+            CommandBody::ConfirmFence { incident, fence, proof } => {
+                self.confirm_fence(at, incident, fence, proof)
+            }
+            CommandBody::DeclareDead { incident, proof } => self.declare_dead(at, incident, proof),
+            CommandBody::ReleaseBrake { cluster } => self.release_brake(at, cluster),
+            CommandBody::Migrate { moves, reason } => self.migrate(at, &moves, reason),
+            CommandBody::CancelMigration { container } => self.cancel_migration(at, container),
+            CommandBody::DrainHost { host } => self.drain_host(at, host),
+            CommandBody::ShutDownHost { host, reboot, policy } => {
+                self.shut_down_host(at, host, reboot, policy)
+            }
+            CommandBody::SetPlacementLabels { endpoint, shown } => {
+                self.change_endpoint(at, endpoint, |it| it.show_placement_labels(shown))
+            }
+        }
+    }
+}

@@ -1,0 +1,173 @@
+//! Who holds which address and which MAC on a network, and who only wishes for it.
+//!
+//! ```text
+//!  an address that was drawn   create ─► held, also while it is down ── rm ─► free
+//!  a named address, each MAC   create ─► wished for ── start ─► held ── exit ─► wished for
+//! ```
+//!
+//! Several may wish for the same, and the first to start wins, as with ports: Compose makes a
+//! container's successor before it removes the container, and the program of old starts it before
+//! that, too. Specs and states say all of it, so nothing here is stored.
+//!
+//! On a network that keeps all addresses nobody wishes: all is held as what was drawn is.
+//!
+//! Promises: nothing is held twice on one network (checked by `invariants`), and nothing is drawn
+//! that somebody wishes for. The least free address is drawn, so that replicas agree. Does not:
+//! tell switches; they hear only of those that run, see `neighbours`.
+
+use crate::fleet::Fleet;
+use crate::fleet::container::happenings::is_told_gone;
+use crate::fleet::indexes::Indexes;
+use berth_model::network::{KeptAddresses, mac_of};
+use berth_model::{ContainerId, ContainerVm, Network, NetworkId, Nic, Rejection};
+use berth_wire::planted::{self, Bug};
+use std::fmt;
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+
+const FIRST: ContainerId = ContainerId::from_bytes([0; 32]);
+const LAST: ContainerId = ContainerId::from_bytes([u8::MAX; 32]);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(in crate::fleet) enum Lease {
+    Address(Ipv4Addr),
+    Mac([u8; 6]),
+}
+
+impl Lease {
+    /// What a NIC holds or wishes for. One that waits for a server's address has none.
+    fn all_of(nic: &Nic) -> impl Iterator<Item = Lease> {
+        let address = Some(nic.address).filter(|address| !address.is_unspecified());
+        address.map(Lease::Address).into_iter().chain([Lease::Mac(nic.mac)])
+    }
+
+    /// What it holds of that. `is_up`: its container VM runs or is to run.
+    fn held_by(nic: &Nic, is_up: bool) -> impl Iterator<Item = Lease> {
+        Lease::all_of(nic).filter(move |lease| match lease {
+            Lease::Address(_) => is_up || !nic.fixed,
+            Lease::Mac(_) => is_up,
+        })
+    }
+
+    /// The address that is not drawn because of it.
+    fn barred(self) -> Option<u32> {
+        match self {
+            Lease::Address(address) => Some(address.into()),
+            Lease::Mac([0x02, 0x42, a, b, c, d]) => Some(u32::from_be_bytes([a, b, c, d])),
+            Lease::Mac(_) => None,
+        }
+    }
+}
+
+impl fmt::Display for Lease {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Lease::Address(address) => fmt::Display::fmt(address, f),
+            Lease::Mac(mac) => f.write_str(&mac.map(|byte| format!("{byte:02x}")).join(":")),
+        }
+    }
+}
+
+impl Indexes {
+    pub fn add_leases(&mut self, vm: &ContainerVm) {
+        if planted::is(Bug::LeasesForgotten) {
+            return;
+        }
+        for (network, lease) in claimed(vm) {
+            self.leases.insert((network, lease, vm.id));
+        }
+    }
+
+    pub fn take_leases(&mut self, vm: &ContainerVm) {
+        for (network, lease) in claimed(vm) {
+            self.leases.remove(&(network, lease, vm.id));
+            if let Some((free, barred)) = self.free.get_mut(&network).zip(lease.barred()) {
+                *free = barred.min(*free);
+            }
+        }
+    }
+
+    /// Who holds it, and all who wish for it.
+    pub fn claimants(&self, network: NetworkId, lease: Lease) -> impl Iterator<Item = ContainerId> {
+        let ends = (network, lease, FIRST)..=(network, lease, LAST);
+        self.leases.range(ends).map(|(_, _, id)| *id)
+    }
+
+    /// The least address of the network's range that nobody holds or wishes for.
+    pub fn draw_address(&mut self, network: &Network) -> Option<Ipv4Addr> {
+        let (first, last) = network.range.addresses().into_inner();
+        let from = self.free.get(&network.id).map_or(first, |free| first.max(*free));
+        let is_free = |address: &Ipv4Addr| {
+            let leases = [Lease::Address(*address), Lease::Mac(mac_of(*address))];
+            *address != network.gateway
+                && !network.reserved.values().any(|reserved| reserved == address)
+                && leases.iter().all(|lease| self.claimants(network.id, *lease).next().is_none())
+        };
+        let drawn = (from..=last).map(Ipv4Addr::from).find(is_free);
+        self.free.insert(network.id, drawn.map_or(last + 1, u32::from));
+        drawn
+    }
+}
+
+impl Fleet {
+    /// All container VMs that have a NIC on it, also those that are down.
+    pub fn network_users(&self, id: NetworkId) -> impl Iterator<Item = &ContainerVm> {
+        let ends = (id, Lease::Mac([0; 6]), FIRST)..=(id, Lease::Mac([u8::MAX; 6]), LAST);
+        let leases = self.indexes.leases.range(ends);
+        leases.filter_map(move |(_, _, user)| self.container(*user))
+    }
+
+    /// Whether another holds the address or the MAC of this NIC of `id`, or may with its next start.
+    pub(in crate::fleet) fn is_contested(&self, id: ContainerId, nic: &Nic) -> bool {
+        Lease::all_of(nic)
+            .any(|lease| self.indexes.claimants(nic.network, lease).any(|other| other != id))
+    }
+
+    /// Whether another holds what this NIC of `id` would. `is_up`: that runs or is to run.
+    pub(in crate::fleet) fn check_nic(
+        &self,
+        id: ContainerId,
+        nic: &Nic,
+        is_up: bool,
+    ) -> Result<(), Rejection> {
+        let kept = self.network(nic.network).map(Network::kept_addresses);
+        let keeps_all = kept == Some(KeptAddresses::All);
+        for lease in Lease::held_by(nic, is_up || keeps_all) {
+            let others = self.indexes.claimants(nic.network, lease).filter(|other| *other != id);
+            let mut others = others.filter_map(|other| self.container(other));
+            let holds =
+                |vm: &&ContainerVm| keeps_all || held(vm).any(|it| it == (nic.network, lease));
+            if let Some(holder) = others.find(holds) {
+                return Err(Rejection::AddressTaken {
+                    address: lease.to_string(),
+                    network: self.name_of_network(nic.network),
+                    holder: holder.name.clone(),
+                });
+            }
+        }
+        Ok(())
+    }
+}
+
+/// What no other may have now, whatever its networks keep.
+pub(in crate::fleet) fn held(vm: &ContainerVm) -> impl Iterator<Item = (NetworkId, Lease)> {
+    let is_up = vm.state.holds_volumes();
+    nics(vm).flat_map(move |nic| Lease::held_by(nic, is_up).map(move |lease| (nic.network, lease)))
+}
+
+/// Of one container VM, at two times: whether it stands in the index with the same.
+pub(in crate::fleet) fn has_same_leases(one: &ContainerVm, other: &ContainerVm) -> bool {
+    let same_spec = Arc::ptr_eq(&one.spec, &other.spec) || one.spec.network == other.spec.network;
+    same_spec && is_told_gone(&one.state) == is_told_gone(&other.state)
+}
+
+/// What it holds, and what it wishes for.
+fn claimed(vm: &ContainerVm) -> impl Iterator<Item = (NetworkId, Lease)> {
+    nics(vm).flat_map(|nic| Lease::all_of(nic).map(move |lease| (nic.network, lease)))
+}
+
+/// None of one of which only files are left.
+fn nics(vm: &ContainerVm) -> impl Iterator<Item = &Nic> {
+    let attachments = vm.spec.network.attachments().filter(|_| !is_told_gone(&vm.state));
+    attachments.into_iter().flat_map(|attachments| &attachments.nics)
+}

@@ -1,0 +1,370 @@
+//! Networks of endpoints: made, removed, and found again after a restore.
+//!
+//! Promises: those of one endpoint do not overlap, so that a container VM can be on any of them,
+//! unless a restore found some that do; two endpoints may have the same subnet. No two have one
+//! number. Does not: say who is on them, see `nics`; nor what is special about those of the
+//! building, see `outer`.
+
+pub(super) mod leases;
+pub(super) mod neighbours;
+pub(super) mod nics;
+pub(super) mod outer;
+pub(super) mod ports;
+pub(super) mod switches;
+
+use super::admit::invalid;
+use super::cell::bootstrap::id_taken;
+use super::indexes::Indexes;
+use super::names::{check_name, taken};
+use super::network::outer::{check_outer, has_server};
+use super::network::ports::Published;
+use super::{At, Fleet, ORPHAN_OF, hash};
+use berth_model::change::{Answer, Change};
+use berth_model::command::NewNetwork;
+use berth_model::network::{
+    DEFAULT_NETWORK, HostAddresses, KeptAddresses, MTU, NETWORKS_LABEL, NUMBERS, Neighbour,
+    OUTER_MTU, POOLS,
+};
+use berth_model::rejection::NameKind;
+use berth_model::{
+    Cluster, ClusterId, ContainerVm, Deed, EndpointId, FeatureLevel, HostId, HostPort, Named,
+    Network, NetworkId, Rejection, Subnet, Subnet6, SwitchAddress, Told,
+};
+use imbl::OrdMap;
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+
+/// What fits into the head of an IPv4 packet with room for something behind it.
+const MTU_MIN: u16 = 576;
+/// With less a kernel has no IPv6 on an interface.
+const MTU_MIN_IPV6: u16 = 1280;
+/// Of one endpoint: with each that is made, all of them are looked at.
+const NETWORKS_MAX: usize = 8192;
+/// Each address that is drawn is compared with all that are reserved.
+const RESERVED_MAX: usize = 256;
+/// Text of one: each host that has a container VM there is told.
+const TEXT_MAX: usize = 16 << 10;
+
+/// What directories are made of. The maps share what did not change, so that keeping and comparing them costs
+/// next to nothing.
+#[derive(Clone, Debug, Default)]
+pub struct Whereabouts {
+    pub networks: OrdMap<NetworkId, Arc<Network>>,
+    pub neighbours: OrdMap<(NetworkId, Ipv4Addr), Arc<Neighbour>>,
+    pub published: OrdMap<HostPort, Arc<Published>>,
+    pub switches: OrdMap<HostId, (ClusterId, SwitchAddress)>,
+    pub addresses: OrdMap<HostId, Arc<HostAddresses>>,
+    /// They say who serves published ports.
+    pub clusters: OrdMap<ClusterId, Arc<Cluster>>,
+}
+
+impl Indexes {
+    pub fn add_network(&mut self, network: &Network) {
+        self.networks.insert((network.meta.endpoint, network.id));
+        self.numbers.insert(network.number, network.id);
+    }
+
+    fn take_network(&mut self, network: &Network) {
+        self.networks.remove(&(network.meta.endpoint, network.id));
+        self.numbers.remove(&network.number);
+        self.free.remove(&network.id);
+    }
+}
+
+impl Fleet {
+    pub fn network(&self, id: NetworkId) -> Option<&Network> {
+        self.networks.get(&id).map(AsRef::as_ref)
+    }
+
+    /// Those of one endpoint, or all for `EndpointId::SYSTEM`, in the order of their ids.
+    pub fn networks_of(&self, endpoint: EndpointId) -> impl Iterator<Item = &Network> {
+        let is_all = endpoint == EndpointId::SYSTEM;
+        let all = is_all.then(|| self.networks.values().map(|network| &**network));
+        let own = (!is_all).then(|| self.own_networks(endpoint));
+        all.into_iter().flatten().chain(own.into_iter().flatten())
+    }
+
+    /// Those of one endpoint, also if it is the system's.
+    fn own_networks(&self, endpoint: EndpointId) -> impl Iterator<Item = &Network> {
+        let [first, last] = [0, u8::MAX].map(|byte| (endpoint, NetworkId::from_bytes([byte; 32])));
+        let own = self.indexes.networks.range(first..=last);
+        own.filter_map(|(_, network)| self.network(*network))
+    }
+
+    pub fn network_named(&self, endpoint: EndpointId, name: &str) -> Option<&Network> {
+        self.network(*self.names.networks.get(&(endpoint, name.to_owned()))?)
+    }
+
+    /// Whether Docker's containers can be on networks: the level is reached, and the node and switch of each host
+    /// know what to do. One that is silent counts: it may come back as it was.
+    ///
+    /// Once there is a network it stays so: a host that does not know them, as one whose switch
+    /// began after its node, gets none of their containers, and takes nothing from the others.
+    pub fn knows_networks(&self) -> bool {
+        self.feature_level >= FeatureLevel::NETWORKS
+            && (!self.networks.is_empty()
+                || self.hosts().all(|host| host.facts.labels.contains_key(NETWORKS_LABEL)))
+    }
+
+    pub(crate) fn whereabouts(&self) -> Whereabouts {
+        Whereabouts {
+            networks: self.networks.clone(),
+            neighbours: self.indexes.neighbours.clone(),
+            published: self.indexes.published.clone(),
+            switches: self.indexes.switches.clone(),
+            addresses: self.indexes.host_addresses.clone(),
+            clusters: self.clusters.clone(),
+        }
+    }
+}
+
+impl Fleet {
+    pub(super) fn create_network(&mut self, at: At, new: NewNetwork) -> Answer {
+        let endpoint = at.endpoint;
+        if endpoint != EndpointId::SYSTEM && !self.endpoints.contains_key(&endpoint) {
+            return Err(Rejection::NoSuchEndpoint);
+        }
+        check_name(NameKind::Network, &new.name)?;
+        if self.names.networks.contains_key(&(endpoint, new.name.clone())) {
+            return Err(taken(NameKind::Network, &new.name));
+        }
+        if self.networks.contains_key(&new.id) {
+            return Err(id_taken("network id", &new.id));
+        }
+        let count = self.own_networks(endpoint).count() + 1;
+        if count > NETWORKS_MAX {
+            let rule = format!("at most {NETWORKS_MAX}; remove some");
+            return Err(invalid("number of networks", &count.to_string(), &rule));
+        }
+        let subnet = match new.subnet {
+            Some(subnet) => subnet,
+            None => self.free_subnet(endpoint, &new.name)?,
+        };
+        let network = Network {
+            id: new.id,
+            name: new.name,
+            subnet,
+            gateway: new.gateway.unwrap_or_else(|| Ipv4Addr::from(*subnet.addresses().start())),
+            range: new.range.unwrap_or(subnet),
+            reserved: new.reserved,
+            internal: new.internal,
+            mtu: new.mtu,
+            planned: new.subnet.is_some(),
+            options: new.options,
+            meta: at.meta(endpoint, new.labels),
+            number: self.free_number(at.index),
+            trust: new.trust,
+            subnet6: new.subnet6.map(|subnet| {
+                if subnet.address.is_unspecified() { private_subnet(new.id) } else { subnet }
+            }),
+            outer: new.outer,
+        };
+        check_network(&network)?;
+        self.check_overlap(&network)?;
+        self.check_range(&network)?;
+        self.add_network(at, network);
+        Ok(Change::NetworkCreated { network: new.id })
+    }
+
+    /// Whether the endpoint has another network with some of the same addresses.
+    fn check_overlap(&self, network: &Network) -> Result<(), Rejection> {
+        for other in self.own_networks(network.meta.endpoint) {
+            let both = network.subnet6.zip(other.subnet6);
+            let subnet = if other.subnet.overlaps(&network.subnet) {
+                network.subnet.to_string()
+            } else if let Some((subnet, _)) = both.filter(|(one, other)| overlap(one, other)) {
+                subnet.to_string()
+            } else {
+                continue;
+            };
+            return Err(Rejection::SubnetTaken { subnet, network: other.name.clone() });
+        }
+        Ok(())
+    }
+
+    /// Container VMs that are down keep their NICs there, and do not start with them. One of the
+    /// building stays as long as anybody has a NIC there: it says which hosts would do.
+    pub(super) fn remove_network(&mut self, at: At, id: NetworkId) -> Answer {
+        let network = self.network(id).filter(|network| at.may_touch(network.meta.endpoint));
+        let network = network.ok_or_else(|| Rejection::NoSuchNetwork(id.to_string()))?;
+        let is_outer = network.outer.is_some();
+        let keeps = |vm: &&ContainerVm| is_outer || vm.state.holds_volumes();
+        if let Some(user) = self.network_users(id).find(keeps) {
+            let what = format!("network {}", network.name);
+            return Err(Rejection::InUse { what, by: format!("container VM {}", user.name) });
+        }
+        self.drop_network(at, id);
+        Ok(Change::NetworkRemoved { network: id })
+    }
+
+    /// Those of an endpoint that is no more.
+    pub(super) fn forget_networks(&mut self, at: At, endpoint: EndpointId) {
+        let ids: Vec<NetworkId> = self.own_networks(endpoint).map(|network| network.id).collect();
+        ids.into_iter().for_each(|id| self.drop_network(at, id));
+    }
+
+    /// Makes a network again that a restored cell forgot, for a run of `endpoint` that is on it,
+    /// with another number if its own was given since. A host that tells nonsense is not believed.
+    pub(super) fn recall_network(&mut self, at: At, endpoint: EndpointId, found: &Network) {
+        if self.networks.contains_key(&found.id) || check_network(found).is_err() {
+            return;
+        }
+        let (owner, mut labels) = (found.meta.endpoint, found.meta.labels.clone());
+        if owner != endpoint {
+            labels.insert(ORPHAN_OF.to_owned(), owner.to_string());
+        }
+        // The system's endpoint has a default network of its own, with another id.
+        let is_free = check_name(NameKind::Network, &found.name).is_ok()
+            && (owner == endpoint || !found.is_default())
+            && !self.names.networks.contains_key(&(endpoint, found.name.clone()));
+        let name = if is_free { found.name.clone() } else { format!("found-{}", found.id) };
+        let is_good = (1..NUMBERS).contains(&found.number)
+            && !self.indexes.numbers.contains_key(&found.number);
+        let number = if is_good { found.number } else { self.free_number(at.index) };
+        let meta = at.meta(endpoint, labels);
+        self.add_network(at, Network { name, number, meta, ..found.clone() });
+    }
+
+    fn add_network(&mut self, at: At, network: Network) {
+        self.names.networks.insert((network.meta.endpoint, network.name.clone()), network.id);
+        self.indexes.add_network(&network);
+        self.hash.add(hash::network(&network));
+        self.tell_of_network(at, &network, Deed::Created);
+        self.networks.insert(network.id, Arc::new(network));
+    }
+
+    fn drop_network(&mut self, at: At, id: NetworkId) {
+        let Some(network) = self.networks.remove(&id) else { return };
+        self.names.networks.remove(&(network.meta.endpoint, network.name.clone()));
+        self.indexes.take_network(&network);
+        self.hash.take(hash::network(&network));
+        self.tell_of_network(at, &network, Deed::Removed);
+    }
+
+    fn tell_of_network(&mut self, at: At, network: &Network, deed: Deed) {
+        let (name, outer) = (network.name.clone(), network.outer.is_some());
+        let subject = Named::Network { id: network.id, name, container: None, outer };
+        self.happened(at, network.meta.endpoint, Told { subject, deed });
+    }
+
+    /// The first from `index` on that no network has: so it is seldom used again soon.
+    fn free_number(&self, index: u64) -> u32 {
+        let taken = &self.indexes.numbers;
+        let first = u32::try_from(index % u64::from(NUMBERS)).unwrap_or(0).max(1);
+        (first..NUMBERS).chain(1..first).find(|number| !taken.contains_key(number)).unwrap_or(0)
+    }
+
+    /// The first of the pools that overlaps none of the endpoint's networks. As with Docker 172.16.0.0/16 is
+    /// passed over, and 172.17.0.0/16 is the default network's.
+    fn free_subnet(&self, endpoint: EndpointId, name: &str) -> Result<Subnet, Rejection> {
+        let skipped = if name == DEFAULT_NETWORK { 1 } else { 2 };
+        for ((pool, prefix), skipped) in POOLS.into_iter().zip([skipped, 0, 0]) {
+            let (first, last) = ends(&pool);
+            let block = |address: u32| ((address - first) >> (32 - prefix)) as usize;
+            let mut is_free = vec![true; block(last) + 1];
+            is_free[..skipped].fill(false);
+            for network in self.own_networks(endpoint).filter(|one| one.subnet.overlaps(&pool)) {
+                let (start, end) = ends(&network.subnet);
+                is_free[block(start.max(first))..=block(end.min(last))].fill(false);
+            }
+            if let Some(free) = (0_u32..).zip(is_free).find_map(|(n, is_free)| is_free.then_some(n))
+            {
+                let address = Ipv4Addr::from(first + (free << (32 - prefix)));
+                return Ok(Subnet { address, prefix });
+            }
+        }
+        let what = "every subnet that is given to networks without one".to_owned();
+        Err(Rejection::InUse { what, by: "networks of the endpoint".to_owned() })
+    }
+}
+
+/// `fd`, 56 bits of the network's id, and then its addresses: nobody else has it.
+fn private_subnet(id: NetworkId) -> Subnet6 {
+    let mut address = [0; 16];
+    address[0] = 0xfd;
+    address[1..8].copy_from_slice(&id.as_bytes()[..7]);
+    Subnet6 { address: address.into(), prefix: 64 }
+}
+
+fn overlap(one: &Subnet6, other: &Subnet6) -> bool {
+    let prefix = one.prefix.min(other.prefix);
+    (one.address.to_bits() ^ other.address.to_bits()).leading_zeros() >= prefix.into()
+}
+
+/// The first and the last address.
+fn ends(subnet: &Subnet) -> (u32, u32) {
+    let first = u32::from(subnet.address);
+    (first, first | !u32::from(subnet.mask()))
+}
+
+fn check_network(network: &Network) -> Result<(), Rejection> {
+    let Network { subnet, range, .. } = network;
+    check_subnet("subnet", subnet)?;
+    // No prefix is shorter than the first byte.
+    if matches!(subnet.address.octets(), [0 | 127 | 224..=255, ..]) {
+        let rule = "one that machines can be in: outside of 0.0.0.0/8, 127.0.0.0/8 and 224.0.0.0/3";
+        return Err(invalid("subnet", &subnet.to_string(), rule));
+    }
+    check_subnet("range of addresses", range)?;
+    let inside = format!("inside {subnet}, the network's subnet");
+    if !subnet.contains(range.address) || range.prefix < subnet.prefix {
+        return Err(invalid("range of addresses", &range.to_string(), &inside));
+    }
+    if !subnet.addresses().contains(&u32::from(network.gateway)) {
+        let rule = format!("{inside}, and neither its first nor its last address");
+        return Err(invalid("gateway", &network.gateway.to_string(), &rule));
+    }
+    if network.reserved.len() > RESERVED_MAX {
+        let (number, rule) = (network.reserved.len(), format!("at most {RESERVED_MAX}"));
+        return Err(invalid("number of auxiliary addresses", &number.to_string(), &rule));
+    }
+    if let Some(outside) = network.reserved.values().find(|address| !subnet.contains(**address)) {
+        return Err(invalid("auxiliary address", &outside.to_string(), &inside));
+    }
+    let text = network.text_bytes();
+    if text > TEXT_MAX {
+        let what = "size of a network's labels, options and auxiliary names";
+        let rule = format!("at most {TEXT_MAX} bytes together");
+        return Err(invalid(what, &text.to_string(), &rule));
+    }
+    let most = if network.outer.is_some() { OUTER_MTU } else { MTU };
+    let (what, least) = match network.subnet6 {
+        Some(_) => ("MTU of a network with IPv6", MTU_MIN_IPV6),
+        None => ("MTU of a network", MTU_MIN),
+    };
+    if !(least..=most).contains(&network.mtu) {
+        return Err(invalid(what, &network.mtu.to_string(), &format!("{least} to {most}")));
+    }
+    if let Some(subnet) = &network.subnet6 {
+        let text = subnet.to_string();
+        if text.parse::<Subnet6>().is_err() {
+            let rule = "no bits behind the prefix, which is from 48 to 96";
+            return Err(invalid("IPv6 subnet", &text, rule));
+        }
+        let address = subnet.address;
+        if address.octets()[0] == 0 || address.is_unicast_link_local() || address.is_multicast() {
+            let rule = "one that machines can be in: outside of ::/8, fe80::/10 and ff00::/8";
+            return Err(invalid("IPv6 subnet", &text, rule));
+        }
+    }
+    check_kept_addresses(network)?;
+    check_outer(network)
+}
+
+fn check_kept_addresses(network: &Network) -> Result<(), Rejection> {
+    let Some(said) = network.options.get(KeptAddresses::OPTION) else { return Ok(()) };
+    if has_server(network) {
+        return Err(invalid(KeptAddresses::OPTION, said, "none where a server gives addresses"));
+    }
+    let wrong = || invalid(KeptAddresses::OPTION, said, KeptAddresses::ACCEPTED);
+    KeptAddresses::named(said).map(drop).ok_or_else(wrong)
+}
+
+/// Also one that did not come as text obeys the rules of that.
+fn check_subnet(what: &str, subnet: &Subnet) -> Result<(), Rejection> {
+    let text = subnet.to_string();
+    if text.parse::<Subnet>().is_ok() {
+        return Ok(());
+    }
+    Err(invalid(what, &text, "no bits behind the prefix, which is from 8 to 30"))
+}

@@ -1,0 +1,82 @@
+//! Where container VMs are on their networks, for the directories of hosts.
+//!
+//! Promises: who runs or is about to is found by its address, and its ports lead there; nobody else
+//! is. Does not: tell hosts; `directory` does.
+
+use crate::fleet::Fleet;
+use berth_model::network::Neighbour;
+use berth_model::{ClusterId, ContainerVm, HostId, Network, Nic, SwitchAddress, VmState};
+use std::sync::Arc;
+
+impl Fleet {
+    /// Notes for the directories where a container VM is, and what leads to it.
+    pub(in crate::fleet) fn announce(&mut self, vm: &ContainerVm) {
+        let Some(attachments) = vm.spec.network.attachments() else { return };
+        let place = self.switch_of(vm);
+        if vm.state.holds_volumes() {
+            self.publish(vm, attachments, place);
+        }
+        let Some((_, at)) = place else { return };
+        for nic in attachments.nics.iter().filter(|nic| !nic.address.is_unspecified()) {
+            // None on the building's: whoever is there asks its name servers.
+            let has_none = |network: &Network| network.is_default() || network.outer.is_some();
+            let is_unnamed = self.network(nic.network).is_some_and(has_none);
+            let names = if is_unnamed { Vec::new() } else { names(vm, nic) };
+            let neighbour = Neighbour { container: vm.id, mac: nic.mac, names, at };
+            self.indexes.neighbours.insert((nic.network, nic.address), Arc::new(neighbour));
+        }
+    }
+
+    /// The opposite, of a container VM as it was announced.
+    pub(in crate::fleet) fn withdraw(&mut self, vm: &ContainerVm) {
+        let Some(attachments) = vm.spec.network.attachments() else { return };
+        if vm.state.holds_volumes() {
+            self.unpublish(vm.id, attachments);
+        }
+        if host_of(&vm.state).is_some() {
+            for nic in &attachments.nics {
+                self.indexes.neighbours.remove(&(nic.network, nic.address));
+            }
+        }
+    }
+
+    /// The host is in another cluster, or its switch is reached elsewhere.
+    pub(in crate::fleet) fn announce_host(&mut self, host: HostId) {
+        let vms: Vec<ContainerVm> = self.containers_on(host).cloned().collect();
+        for vm in &vms {
+            self.withdraw(vm);
+            self.announce(vm);
+        }
+    }
+
+    /// Where it runs or is about to; `None` too if that host has no switch.
+    fn switch_of(&self, vm: &ContainerVm) -> Option<(ClusterId, SwitchAddress)> {
+        self.indexes.switches.get(&host_of(&vm.state)?).copied()
+    }
+}
+
+/// Of one that others may speak to.
+pub(in crate::fleet) fn host_of(state: &VmState) -> Option<HostId> {
+    match state {
+        VmState::Starting { host, .. } | VmState::Running { host, .. } => Some(*host),
+        VmState::Pending { .. }
+        | VmState::Created
+        | VmState::Waiting { .. }
+        | VmState::Exited { .. }
+        | VmState::Removing { .. } => None,
+    }
+}
+
+/// What others on the network may call it, each once.
+fn names(vm: &ContainerVm, nic: &Nic) -> Vec<String> {
+    let id = vm.id.short();
+    let aliases = nic.aliases.iter().map(String::as_str);
+    let all = [vm.name.as_str()].into_iter().chain(aliases).chain([id.as_str(), &vm.spec.hostname]);
+    let mut names = Vec::new();
+    for name in all.filter(|name| !name.is_empty()).map(str::to_lowercase) {
+        if !names.contains(&name) {
+            names.push(name);
+        }
+    }
+    names
+}

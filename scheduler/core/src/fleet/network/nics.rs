@@ -1,0 +1,316 @@
+//! On which networks a container VM is, and with which addresses.
+//!
+//! ```text
+//!  CreateContainer, ConnectContainer ─► named or drawn, in its spec ── DisconnectContainer, rm ─► gone
+//! ```
+//!
+//! Promises: a NIC keeps its address and its MAC, also while its container VM is down. Does not: say who
+//! of several with the same has it, see `leases`; nor where they are, see `neighbours`; nor what is special
+//! about networks of the building, see `outer`.
+
+use super::leases::Lease;
+use super::outer::{has_server, mac_of_id};
+use crate::fleet::admit::invalid;
+use crate::fleet::{At, Fleet, hash};
+use berth_model::change::{Answer, Change};
+use berth_model::container::NetworkMode;
+use berth_model::network::{GATEWAY_MAC, NICS_MAX, mac_of};
+use berth_model::{
+    Attachments, ContainerId, ContainerSpec, ContainerVm, EndpointId, Network, NetworkId, Nic,
+    PublishedPort, Rejection, VmState,
+};
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+
+/// Of one container VM: a start looks for each, and every host serves it.
+const PORTS_MAX: usize = 256;
+/// Aliases and links of one NIC: each host that has a container VM on its network is told.
+const NAMES_MAX: usize = 4 << 10;
+/// Text of a container VM and its networks: its node tells a restored cell of both in one command,
+/// which may have 1 MiB.
+const TEXT_MAX: usize = 896 << 10;
+
+impl Fleet {
+    /// Draws what a new container VM has of networks, and asks for a host whose node and switch know them.
+    pub(in crate::fleet) fn attach(
+        &mut self,
+        id: ContainerId,
+        endpoint: EndpointId,
+        spec: &mut ContainerSpec,
+    ) -> Result<(), Rejection> {
+        let NetworkMode::Attached(attachments) = &mut spec.network else { return Ok(()) };
+        let mut nics = std::mem::take(&mut attachments.nics);
+        // What is on the first NIC needs the least of its host.
+        nics.sort_by_key(|nic| !self.is_outer(nic.network));
+        for nic in nics {
+            if attachments.nics.iter().any(|other| other.network == nic.network) {
+                let network = nic.network.to_string();
+                return Err(invalid("list of networks", &network, "each network once"));
+            }
+            let slot = free_slot(&attachments.nics)?;
+            let nic = self.draw_nic(id, endpoint, nic, false)?;
+            attachments.nics.push(Nic { slot, ..nic });
+        }
+        if attachments.ports.len() > PORTS_MAX {
+            let (number, rule) = (attachments.ports.len(), format!("at most {PORTS_MAX}"));
+            return Err(invalid("number of published ports", &number.to_string(), &rule));
+        }
+        for port in &mut attachments.ports {
+            check_port(port)?;
+            port.taken = 0;
+        }
+        self.check_own_ports(attachments)?;
+        attachments.uplinks = self.ask_for_networks(attachments, &mut spec.demand);
+        spec.network.attachments().map_or(Ok(()), |own| self.check_text(spec, own))
+    }
+
+    /// Whether a restored cell could be told of it on these networks.
+    fn check_text(&self, spec: &ContainerSpec, own: &Attachments) -> Result<(), Rejection> {
+        let counted = spec.network.attachments().map_or(0, Attachments::text_bytes);
+        let text = spec.text_bytes() - counted + self.with_networks(own).text_bytes();
+        if text <= TEXT_MAX {
+            return Ok(());
+        }
+        let what = "size of what a container and its networks are described with";
+        Err(invalid(what, &text.to_string(), &format!("at most {TEXT_MAX} bytes together")))
+    }
+
+    pub(in crate::fleet) fn connect_container(
+        &mut self,
+        at: At,
+        id: ContainerId,
+        nic: Nic,
+    ) -> Answer {
+        let vm = self.touchable(at, id)?;
+        self.check_at_rest(vm, "be connected to a network")?;
+        let before = attachments_to_change(vm)?.clone();
+        let mut attachments = before.clone();
+        if attachments.nics.iter().any(|other| other.network == nic.network) {
+            let what = format!("network {}", self.name_of_network(nic.network));
+            let by = format!("container {}, which is on it already", vm.name);
+            return Err(Rejection::InUse { what, by });
+        }
+        self.check_reach(vm, nic.network)?;
+        let (mut slot, endpoint) = (free_slot(&attachments.nics)?, vm.endpoint());
+        let is_up = vm.state.holds_volumes();
+        if vm.state.charged().is_none()
+            && self.is_outer(nic.network)
+            && let Some(first) = attachments.nics.iter_mut().find(|other| other.slot == 0)
+            && !self.is_outer(first.network)
+        {
+            std::mem::swap(&mut first.slot, &mut slot);
+        }
+        let nic = self.draw_nic(id, endpoint, nic, is_up)?;
+        attachments.nics.push(Nic { slot, ..nic });
+        self.move_ports(id, &before, &mut attachments)?;
+        self.check_own_ports(&attachments)?;
+        if let Some(vm) = self.container(id) {
+            self.check_text(&vm.spec, &attachments)?;
+        }
+        self.rewire(at, id, attachments);
+        Ok(Change::ContainerChanged { container: id })
+    }
+
+    /// Also from a network that is gone, and from the last one.
+    pub(in crate::fleet) fn disconnect_container(
+        &mut self,
+        at: At,
+        id: ContainerId,
+        network: NetworkId,
+    ) -> Answer {
+        let vm = self.touchable(at, id)?;
+        self.check_at_rest(vm, "be disconnected from a network")?;
+        let before = attachments_to_change(vm)?.clone();
+        let mut attachments = before.clone();
+        attachments.nics.retain(|nic| nic.network != network);
+        if attachments.nics.len() == before.nics.len() {
+            let what = format!("network of container {}", vm.name);
+            let rule = "it is not connected to that";
+            return Err(invalid(&what, &self.name_of_network(network), rule));
+        }
+        self.move_ports(id, &before, &mut attachments)?;
+        self.rewire(at, id, attachments);
+        Ok(Change::ContainerChanged { container: id })
+    }
+
+    /// What a run has of networks, as its node tells it, for a container VM of `endpoint`. Networks that a
+    /// restored cell forgot are made again; what another has since is drawn anew.
+    pub(in crate::fleet) fn recall_attachments(
+        &mut self,
+        at: At,
+        id: ContainerId,
+        endpoint: EndpointId,
+        told: &Attachments,
+    ) -> Attachments {
+        let mut kept = Attachments { uplinks: told.uplinks.clone(), ..Attachments::default() };
+        for nic in &told.nics {
+            let is_double = |other: &Nic| other.network == nic.network || other.slot == nic.slot;
+            if usize::from(nic.slot) >= NICS_MAX || kept.nics.iter().any(is_double) {
+                continue;
+            }
+            if let Some(found) = &nic.found {
+                self.recall_network(at, endpoint, found);
+            }
+            let address = Ipv4Addr::UNSPECIFIED;
+            let anew = Nic { address, fixed: false, mac: [0; 6], ..nic.clone() };
+            let drawn = self.draw_nic(id, endpoint, nic.clone(), true);
+            kept.nics.extend(drawn.or_else(|_| self.draw_nic(id, endpoint, anew, true)));
+        }
+        for port in told.ports.iter().filter(|port| check_port(port).is_ok()) {
+            let taken = self.recall_port(id, port, &kept);
+            kept.ports.push(PublishedPort { taken, ..port.clone() });
+        }
+        kept
+    }
+
+    /// The same for one that the cell remembers.
+    pub(in crate::fleet) fn recall_nics(&mut self, at: At, id: ContainerId, told: &ContainerSpec) {
+        let Some(vm) = self.container(id) else { return };
+        let endpoint = vm.endpoint();
+        let Some(own) = vm.spec.network.attachments().cloned() else { return };
+        let told = told.network.attachments().unwrap_or(&own);
+        let kept = self.recall_attachments(at, id, endpoint, told);
+        if kept != own {
+            self.rewire(at, id, kept);
+        }
+    }
+
+    /// Gives a container VM these NICs and ports in place of its own. It goes on to ask for what its client
+    /// named itself.
+    pub(in crate::fleet) fn rewire(
+        &mut self,
+        at: At,
+        id: ContainerId,
+        mut attachments: Attachments,
+    ) {
+        let Some(vm) = self.containers.get(&id) else { return };
+        self.hash.take(hash::container_made(vm));
+        let mut spec = ContainerSpec::clone(&vm.spec);
+        let left = spec.network.attachments().map(|own| own.uplinks.clone()).unwrap_or_default();
+        spec.demand.networks.retain(|network| !left.contains(network));
+        attachments.uplinks = self.ask_for_networks(&attachments, &mut spec.demand);
+        spec.network = NetworkMode::Attached(Box::new(attachments));
+        self.change_container(at, id, |vm| vm.spec = Arc::new(spec));
+        if let Some(vm) = self.containers.get(&id) {
+            self.hash.add(hash::container_made(vm));
+        }
+        if !left.is_empty() {
+            // More hosts may do.
+            self.note_opportunity(at.index);
+        }
+    }
+
+    /// The same with the networks themselves. What is on one that is gone is left out.
+    pub(in crate::fleet) fn with_networks(&self, attachments: &Attachments) -> Attachments {
+        let nics = attachments.nics.iter().filter_map(|nic| {
+            let found = Some(Arc::clone(self.networks.get(&nic.network)?));
+            Some(Nic { found, ..nic.clone() })
+        });
+        let (ports, uplinks) = (attachments.ports.clone(), attachments.uplinks.clone());
+        Attachments { nics: nics.collect(), ports, uplinks }
+    }
+
+    /// For people; the id of one that is gone.
+    pub(in crate::fleet) fn name_of_network(&self, id: NetworkId) -> String {
+        self.network(id).map_or_else(|| id.to_string(), |network| network.name.clone())
+    }
+
+    /// The NIC with the address and the MAC that it asks for, or with ones that are free. `is_up`: its
+    /// container VM runs or is to run, and so holds at once what it asks for.
+    fn draw_nic(
+        &mut self,
+        id: ContainerId,
+        endpoint: EndpointId,
+        nic: Nic,
+        is_up: bool,
+    ) -> Result<Nic, Rejection> {
+        let network = self.networks.get(&nic.network);
+        let network = network.filter(|network| network.meta.endpoint == endpoint).cloned();
+        let network = network.ok_or_else(|| Rejection::NoSuchNetwork(nic.network.to_string()))?;
+        let names = nic.text_bytes();
+        if names > NAMES_MAX {
+            let rule = format!("at most {NAMES_MAX} bytes together");
+            return Err(invalid("size of aliases and links", &names.to_string(), &rule));
+        }
+        let is_served = has_server(&network);
+        if is_served && nic.fixed {
+            let rule = format!("none: a server gives them on network {}", network.name);
+            return Err(invalid("address of a container", &nic.address.to_string(), &rule));
+        }
+        let address = if !nic.address.is_unspecified() {
+            check_address(&network, nic.address)?;
+            nic.address
+        } else if is_served {
+            Ipv4Addr::UNSPECIFIED
+        } else {
+            self.indexes.draw_address(&network).ok_or_else(|| Rejection::NetworkFull {
+                network: network.name.clone(),
+                range: network.range.to_string(),
+            })?
+        };
+        let mac = match nic.mac {
+            [0, 0, 0, 0, 0, 0] if is_served => mac_of_id(id),
+            [0, 0, 0, 0, 0, 0] => mac_of(address),
+            mac => mac,
+        };
+        if mac[0] & 1 == 1 || mac == GATEWAY_MAC {
+            let rule = "that of one NIC, not of a group, nor the gateway's";
+            return Err(invalid("MAC address", &Lease::Mac(mac).to_string(), rule));
+        }
+        if mac != mac_of(address) && mac != mac_of_id(id) {
+            self.check_outer_mac(&network, mac)?;
+        }
+        let nic = Nic { address, mac, found: None, ..nic };
+        self.check_nic(id, &nic, is_up)?;
+        Ok(nic)
+    }
+}
+
+fn attachments_to_change(vm: &ContainerVm) -> Result<&Attachments, Rejection> {
+    if matches!(vm.state, VmState::Removing { .. }) {
+        return Err(Rejection::BeingRemoved(vm.id));
+    }
+    vm.spec.network.attachments().ok_or_else(|| {
+        invalid("container on networks", &vm.name, "one that was made with networks; make it again")
+    })
+}
+
+fn free_slot(nics: &[Nic]) -> Result<u8, Rejection> {
+    let free = (0..).take(NICS_MAX).find(|slot| nics.iter().all(|nic| nic.slot != *slot));
+    free.ok_or_else(|| {
+        let rule = format!("at most {NICS_MAX}");
+        invalid("number of networks", &(nics.len() + 1).to_string(), &rule)
+    })
+}
+
+pub(in crate::fleet) fn check_address(
+    network: &Network,
+    address: Ipv4Addr,
+) -> Result<(), Rejection> {
+    let refuse = |rule: String| Err(invalid("address of a container", &address.to_string(), &rule));
+    // Beside the range others of the building have theirs.
+    if network.outer.is_some() && !network.range.contains(address) {
+        return refuse(format!("one in {}, which network {} has", network.range, network.name));
+    }
+    if !network.subnet.addresses().contains(&u32::from(address)) {
+        return refuse(format!("one that hosts may have in {}", network.subnet));
+    }
+    if address == network.gateway {
+        return refuse(format!("not that of the gateway of network {}", network.name));
+    }
+    match network.reserved.iter().find(|(_, reserved)| **reserved == address) {
+        Some((name, _)) => {
+            refuse(format!("not one that network {} keeps for {name}", network.name))
+        }
+        None => Ok(()),
+    }
+}
+
+fn check_port(port: &PublishedPort) -> Result<(), Rejection> {
+    let (first, last) = port.among;
+    if port.port > 0 && (port.among == (0, 0) || 0 < first && first <= last) {
+        return Ok(());
+    }
+    let text = format!("{first}-{last}:{}", port.port);
+    Err(invalid("published port", &text, "ports from 1 to 65535, the lower first"))
+}

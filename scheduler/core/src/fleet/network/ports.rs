@@ -1,0 +1,284 @@
+//! Ports of hosts that lead to container VMs.
+//!
+//! ```text
+//!  start ─► taken, at every host of the cell ── exit, rm ─► free
+//! ```
+//!
+//! Like volumes they are held while a container VM runs or is to run, so that the first to start wins. A
+//! restart by a client keeps them.
+//!
+//! Promises: no port of one address leads to two; one of all addresses excludes that of each. None
+//! is one that hosts say to need, nor at an address that none has. Does not: look whether something
+//! else on a host has the port; its switch does, and tries again. Nor speak of ports of a container
+//! VM's own address, see `outer`.
+
+use super::outer::{own_port, own_ports};
+use crate::fleet::admit::invalid;
+use crate::fleet::indexes::Indexes;
+use crate::fleet::{At, Fleet};
+use berth_model::network::PortTarget;
+use berth_model::{
+    Attachments, ClusterId, ContainerId, ContainerVm, HostPort, Protocol, PublishedPort, Rejection,
+    SwitchAddress,
+};
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+
+/// Linux's own for connections that name no port.
+const ANY: (u16, u16) = (32_768, 60_999);
+
+/// What leads to a container VM.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Published {
+    pub container: ContainerId,
+    /// Once it has a host, and unless all its networks are internal.
+    pub at: Option<(ClusterId, PortTarget)>,
+}
+
+/// Why a port is not free.
+#[derive(Clone, Copy)]
+enum Holder {
+    Container(ContainerId),
+    /// They need it themselves.
+    Hosts,
+}
+
+impl Indexes {
+    /// Somebody may have the port again.
+    pub fn port_freed(&mut self, port: u16) {
+        for protocol in [Protocol::Tcp, Protocol::Udp] {
+            let free = self.free_ports.get_mut(&protocol).filter(|_| port >= ANY.0);
+            if let Some(free) = free {
+                *free = port.min(*free);
+            }
+        }
+    }
+
+    /// Ports of one that changes are free, unless it holds the same afterwards.
+    pub fn ports_freed(&mut self, vm: &ContainerVm, after: Option<&ContainerVm>) {
+        let Some(own) = vm.spec.network.attachments().filter(|_| vm.state.holds_volumes()) else {
+            return;
+        };
+        let after = after.filter(|after| after.state.holds_volumes());
+        let is_same = |after: &ContainerVm| {
+            Arc::ptr_eq(&after.spec, &vm.spec) || after.spec.network == vm.spec.network
+        };
+        if !after.is_some_and(is_same) {
+            own.ports.iter().for_each(|port| self.port_freed(port.taken));
+        }
+    }
+}
+
+impl Fleet {
+    /// Whether the networks of a container VM are there and what it wishes for on them is free, and a port
+    /// for each that it publishes: it is about to hold them.
+    pub(in crate::fleet) fn take_ports(
+        &mut self,
+        at: At,
+        id: ContainerId,
+    ) -> Result<(), Rejection> {
+        let Some(own) = self.container(id).and_then(|vm| vm.spec.network.attachments()) else {
+            return Ok(());
+        };
+        if let Some(nic) = own.nics.iter().find(|nic| self.network(nic.network).is_none()) {
+            return Err(Rejection::NoSuchNetwork(nic.network.to_string()));
+        }
+        own.nics.iter().try_for_each(|nic| self.check_nic(id, nic, true))?;
+        let own = own.clone();
+        let ports = self.draw_ports(id, &own)?;
+        if ports != own.ports {
+            self.rewire(at, id, Attachments { ports, ..own });
+        }
+        Ok(())
+    }
+
+    /// With another way out, what one holds is published elsewhere: at hosts, or at its own address
+    /// in the building.
+    pub(in crate::fleet) fn move_ports(
+        &mut self,
+        id: ContainerId,
+        before: &Attachments,
+        after: &mut Attachments,
+    ) -> Result<(), Rejection> {
+        let holds = self.container(id).is_some_and(|vm| vm.state.holds_volumes());
+        if holds && self.outer_way(before).is_some() != self.outer_way(after).is_some() {
+            after.ports = self.draw_ports(id, after)?;
+        }
+        Ok(())
+    }
+
+    /// Free ones for a container VM that holds none of the hosts' ports.
+    fn draw_ports(
+        &mut self,
+        id: ContainerId,
+        own: &Attachments,
+    ) -> Result<Vec<PublishedPort>, Rejection> {
+        if let Some(network) = self.outer_way(own) {
+            return own_ports(&network, &own.ports);
+        }
+        let mut ports = Vec::new();
+        for port in &own.ports {
+            self.check_port_address(port.address)?;
+            let from = self.first_free(id, port);
+            let taken = self.free_port(id, port, from, &ports)?;
+            ports.push(PublishedPort { taken, ..port.clone() });
+        }
+        Ok(ports)
+    }
+
+    /// The one that a run has, another if that is taken, or none.
+    pub(in crate::fleet) fn recall_port(
+        &self,
+        id: ContainerId,
+        port: &PublishedPort,
+        kept: &Attachments,
+    ) -> u16 {
+        if let Some(network) = self.outer_way(kept) {
+            return own_port(&network, port, &kept.ports).unwrap_or(0);
+        }
+        let wanted = host_port(port);
+        let is_own = kept.ports.iter().any(|other| exclude(&host_port(other), &wanted));
+        if port.taken > 0 && !is_own && self.port_holder(id, &wanted).is_none() {
+            return port.taken;
+        }
+        self.free_port(id, port, range(port).0, &kept.ports).unwrap_or(0)
+    }
+
+    fn check_port_address(&self, address: Ipv4Addr) -> Result<(), Rejection> {
+        if address.is_unspecified() || address.is_loopback() || self.is_at_a_host(address) {
+            return Ok(());
+        }
+        let rule = "cannot assign requested address, for no host has it";
+        Err(invalid("address of a published port", &address.to_string(), rule))
+    }
+
+    /// Where the search for a port begins. For one that is drawn for every address, as most are, it
+    /// goes on where the last one ended, or many would take long.
+    fn first_free(&mut self, id: ContainerId, port: &PublishedPort) -> u16 {
+        if port.among != (0, 0) || !port.address.is_unspecified() {
+            return range(port).0;
+        }
+        let known = self.indexes.free_ports.get(&port.protocol).copied().unwrap_or(ANY.0);
+        let is_free = |taken: &u16| {
+            let wanted = HostPort { port: *taken, ..host_port(port) };
+            !self.is_own_port(*taken) && self.port_holder(id, &wanted).is_none()
+        };
+        let free = (known..=ANY.1).find(is_free).unwrap_or(ANY.1 + 1);
+        self.indexes.free_ports.insert(port.protocol, free);
+        free
+    }
+
+    /// The least of its range that nobody else has, nor another port of the same container VM, if
+    /// none below `from` is free. With one before it from the same range, the search goes on where
+    /// that ended.
+    fn free_port(
+        &self,
+        id: ContainerId,
+        port: &PublishedPort,
+        from: u16,
+        own: &[PublishedPort],
+    ) -> Result<u16, Rejection> {
+        let (first, last) = range(port);
+        let alike = |other: &&PublishedPort| {
+            (other.protocol, other.among) == (port.protocol, port.among)
+                && (first..=last).contains(&other.taken)
+        };
+        let from = own.iter().rfind(alike).map_or(from, |other| other.taken);
+        let mut against = None;
+        for taken in (from..=last).chain(first..from) {
+            let wanted = HostPort { port: taken, ..host_port(port) };
+            let holder = if own.iter().any(|other| exclude(&host_port(other), &wanted)) {
+                Some(Holder::Container(id))
+            } else if self.is_own_port(taken) {
+                Some(Holder::Hosts)
+            } else {
+                self.port_holder(id, &wanted).map(Holder::Container)
+            };
+            match holder {
+                None => return Ok(taken),
+                Some(holder) => against = against.or(Some(holder)),
+            }
+        }
+        let ports = if first == last { first.to_string() } else { format!("{first}-{last}") };
+        let holder = match against {
+            Some(Holder::Container(holder)) => {
+                let name = self.container(holder).map_or("", |vm| &vm.name);
+                format!("container {name}")
+            }
+            Some(Holder::Hosts) | None => "the hosts themselves".to_owned(),
+        };
+        Err(Rejection::PortTaken { port: format!("{}:{ports}", port.address), holder })
+    }
+
+    /// Who else has the port, so that `id` cannot.
+    fn port_holder(&self, id: ContainerId, wanted: &HostPort) -> Option<ContainerId> {
+        let first = HostPort { address: Ipv4Addr::UNSPECIFIED, ..*wanted };
+        let last = HostPort { address: Ipv4Addr::BROADCAST, ..*wanted };
+        let mut same = self.indexes.published.range(first..=last);
+        let against =
+            same.find(|(other, published)| published.container != id && exclude(other, wanted));
+        against.map(|(_, published)| published.container)
+    }
+
+    /// `place` is where the container VM is, if it is somewhere.
+    pub(in crate::fleet) fn publish(
+        &mut self,
+        vm: &ContainerVm,
+        attachments: &Attachments,
+        place: Option<(ClusterId, SwitchAddress)>,
+    ) {
+        if attachments.ports.is_empty() {
+            return;
+        }
+        let attachments = self.with_networks(attachments);
+        let way = attachments.way_out();
+        let network = way.and_then(|nic| nic.found.as_deref());
+        if network.is_some_and(|network| network.outer.is_some()) {
+            return;
+        }
+        let way = place.zip(way);
+        for port in attachments.ports.iter().filter(|port| port.taken > 0) {
+            let at = way.and_then(|((cluster, at), nic)| {
+                let network = nic.found.as_ref()?;
+                let target = PortTarget {
+                    network: nic.network,
+                    subnet: network.subnet,
+                    gateway: network.gateway,
+                    address: nic.address,
+                    port: port.port,
+                    mac: nic.mac,
+                    at,
+                    alone: false,
+                };
+                Some((cluster, target))
+            });
+            let published = Published { container: vm.id, at };
+            self.indexes.published.insert(host_port(port), Arc::new(published));
+        }
+    }
+
+    /// What stands there for another, while it has the same port of its own address, stays.
+    pub(in crate::fleet) fn unpublish(&mut self, id: ContainerId, attachments: &Attachments) {
+        for port in attachments.ports.iter().filter(|port| port.taken > 0).map(host_port) {
+            if self.indexes.published.get(&port).is_some_and(|other| other.container == id) {
+                self.indexes.published.remove(&port);
+            }
+        }
+    }
+}
+
+/// The ports of which one is taken.
+fn range(port: &PublishedPort) -> (u16, u16) {
+    if port.among == (0, 0) { ANY } else { port.among }
+}
+
+fn host_port(port: &PublishedPort) -> HostPort {
+    HostPort { protocol: port.protocol, port: port.taken, address: port.address }
+}
+
+fn exclude(one: &HostPort, other: &HostPort) -> bool {
+    let same_address = one.address == other.address
+        || one.address.is_unspecified()
+        || other.address.is_unspecified();
+    (one.protocol, one.port) == (other.protocol, other.port) && same_address
+}

@@ -1,0 +1,121 @@
+//! What hosts tell of themselves for the sake of networks: where their switches are, all their
+//! addresses, and ports that they need. It stands in labels of their facts.
+//!
+//! Promises: what is found here is what the labels say (checked by `invariants`). A switch is known
+//! by its key, so no host comes with that of another. Does not: tell switches; `directory` does.
+
+use crate::fleet::Fleet;
+use crate::fleet::admit::invalid;
+use crate::fleet::indexes::Indexes;
+use berth_model::network::{
+    ADDRESSES_LABEL, HostAddresses, OWN_PORTS_LABEL, SWITCH_LABEL, VXLAN_LABEL,
+};
+use berth_model::{FeatureLevel, Host, HostFacts, HostId, Rejection, SwitchAddress};
+use std::net::{IpAddr, Ipv4Addr};
+use std::str::FromStr;
+use std::sync::Arc;
+
+const FIRST: HostId = HostId::from_bytes([0; 16]);
+
+impl Indexes {
+    /// In place of what was known of the host.
+    pub fn put_switch(&mut self, host: &Host, before: Option<&Host>) {
+        if let Some(before) = before {
+            if before.cluster == host.cluster && Arc::ptr_eq(&before.facts, &host.facts) {
+                return;
+            }
+            self.take_switch(before);
+        }
+        if let Some(switch) = switch_of(&host.facts) {
+            self.switches.insert(host.id, (host.cluster, switch));
+            self.switch_keys.insert((switch.key, host.id));
+        }
+        let addresses = addresses_of(&host.facts);
+        for address in &addresses.all {
+            self.addresses.insert((*address, host.id));
+        }
+        if addresses != HostAddresses::default() {
+            self.host_addresses.insert(host.id, Arc::new(addresses));
+        }
+        for port in own_ports(&host.facts) {
+            self.own_ports.insert((port, host.id));
+        }
+    }
+
+    pub fn take_switch(&mut self, host: &Host) {
+        if let Some((_, switch)) = self.switches.remove(&host.id) {
+            self.switch_keys.remove(&(switch.key, host.id));
+        }
+        let addresses = self.host_addresses.remove(&host.id);
+        for address in addresses.iter().flat_map(|addresses| &addresses.all) {
+            self.addresses.remove(&(*address, host.id));
+        }
+        for port in own_ports(&host.facts) {
+            self.own_ports.remove(&(port, host.id));
+            self.port_freed(port);
+        }
+    }
+}
+
+impl Fleet {
+    /// What others have to know of each host beside its switch.
+    pub fn host_addresses(&self) -> impl Iterator<Item = (HostId, &HostAddresses)> {
+        self.indexes.host_addresses.iter().map(|(host, addresses)| (*host, &**addresses))
+    }
+
+    /// Whether some host needs the port itself.
+    pub fn is_own_port(&self, port: u16) -> bool {
+        let mut from = self.indexes.own_ports.range((port, FIRST)..);
+        from.next().is_some_and(|(own, _)| *own == port)
+    }
+
+    /// Whether some host has the address, as far as they tell: nodes of older builds do not.
+    pub(in crate::fleet) fn is_at_a_host(&self, address: Ipv4Addr) -> bool {
+        let address = IpAddr::V4(address);
+        let mut from = self.indexes.addresses.range((address, FIRST)..);
+        self.indexes.addresses.is_empty() || from.next().is_some_and(|(own, _)| *own == address)
+    }
+
+    /// Of two switches with one key the others would hear only one. Whoever came first keeps it.
+    pub(in crate::fleet) fn check_switch(
+        &self,
+        id: HostId,
+        facts: &HostFacts,
+    ) -> Result<(), Rejection> {
+        let knows = self.feature_level >= FeatureLevel::NETWORKS;
+        let Some(SwitchAddress { key, .. }) = switch_of(facts).filter(|_| knows) else {
+            return Ok(());
+        };
+        if self.indexes.switch_keys.contains(&(key, id)) {
+            return Ok(());
+        }
+        let mut from = self.indexes.switch_keys.range((key, FIRST)..);
+        let holder = from.next().filter(|(other, _)| *other == key);
+        let Some(holder) = holder.and_then(|(_, holder)| self.host(*holder)) else { return Ok(()) };
+        let rule = format!(
+            "its switch has the key of host {}; delete switch.key on one of them, and start that switch \
+             again",
+            holder.facts.name
+        );
+        Err(invalid("host", &facts.name, &rule))
+    }
+}
+
+fn switch_of(facts: &HostFacts) -> Option<SwitchAddress> {
+    facts.labels.get(SWITCH_LABEL)?.parse().ok()
+}
+
+fn addresses_of(facts: &HostFacts) -> HostAddresses {
+    let vxlan = facts.labels.get(VXLAN_LABEL).and_then(|label| label.parse().ok());
+    HostAddresses { all: listed(facts, ADDRESSES_LABEL).collect(), vxlan }
+}
+
+fn own_ports(facts: &HostFacts) -> impl Iterator<Item = u16> {
+    listed(facts, OWN_PORTS_LABEL)
+}
+
+/// What stands in a label with commas between. Nonsense is left out.
+fn listed<T: FromStr>(facts: &HostFacts, label: &str) -> impl Iterator<Item = T> {
+    let text = facts.labels.get(label).map_or("", String::as_str);
+    text.split(',').filter_map(|part| part.trim().parse().ok())
+}

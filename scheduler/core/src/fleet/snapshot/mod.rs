@@ -1,0 +1,38 @@
+//! A fleet as bytes: what a replica stores and sends to one that lags behind.
+//!
+//! Promises: decoding what was encoded gives an equal fleet; two equal fleets have equal bytes,
+//! since everything is written in the order of its ids. Names and indexes are not in the bytes,
+//! they are found again from the objects. A version that this build does not know is an error, and none
+//! is written that some replica of the cell does not know.
+
+mod v4;
+mod v5;
+
+use super::Fleet;
+use super::format::FormatError;
+use berth_model::FeatureLevel;
+use berth_wire::envelope::{self, Format};
+
+const SNAPSHOT: Format = Format(0x0102);
+
+impl Fleet {
+    /// Of the bytes that [`Self::encode`] makes.
+    pub fn snapshot_version(&self) -> u16 {
+        if self.feature_level < FeatureLevel::SNAPSHOT_5 { v4::VERSION } else { v5::VERSION }
+    }
+
+    pub fn encode(&self) -> Vec<u8> {
+        let version = self.snapshot_version();
+        let payload = if version == v4::VERSION { v4::encode(self) } else { v5::encode(self) };
+        envelope::seal(SNAPSHOT, version, &payload)
+    }
+
+    pub fn decode(bytes: &[u8]) -> Result<Fleet, FormatError> {
+        let (version, payload) = envelope::open(SNAPSHOT, v4::VERSION..=v5::VERSION, bytes)?;
+        let mut fleet =
+            if version == v4::VERSION { v4::decode(payload)? } else { v5::decode(payload)? };
+        fleet.rebuild();
+        fleet.check_contents().map_err(FormatError::Contradiction)?;
+        Ok(fleet)
+    }
+}

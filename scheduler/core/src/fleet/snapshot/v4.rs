@@ -1,0 +1,307 @@
+//! Version 4 of the snapshot, frozen once it is released: objects as `model` has them, kind by kind,
+//! each kind in the order of its ids. Earlier versions were never released.
+
+use super::super::events::EventLog;
+use super::super::format::FormatError;
+use super::super::indexes::{HostRecord, ReservationRecord};
+use super::super::keys::{Kept, Keys};
+use super::super::rules::RuleBook;
+use super::super::{Fleet, HostLoad, RollCall, Speaker, hash};
+use crate::fleet::auth::revocations::Revoked;
+use crate::fleet::auth::tokens::Tokens;
+use crate::fleet::cluster::promises::Promise;
+use crate::fleet::container::departed::{Departed, DepartedLog};
+use crate::fleet::container::happenings::HappeningLog;
+use berth_model::auth::certificate::Revocations;
+use berth_model::{
+    Bytes, CellId, Cluster, ClusterId, ContainerId, ContainerVm, Datastore, Endpoint, Event,
+    FeatureLevel, GangId, Happening, Held, Host, HostFacts, HostId, HostState, IdempotencyKey,
+    Image, Incarnation, Meta, Place, PlacementWish, Reservation, ReservationId, Resources, Rule,
+    Timestamp, Token,
+};
+use berth_wire::codec;
+use imbl::OrdMap;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+pub(super) const VERSION: u16 = 4;
+
+/// Written and read in this order of fields; see `Read` for the same with owned objects.
+#[derive(Serialize)]
+struct Write<'a> {
+    index: u64,
+    time: Timestamp,
+    cell: Option<CellId>,
+    incarnation: Incarnation,
+    clusters: Vec<&'a Cluster>,
+    endpoints: Vec<&'a Endpoint>,
+    hosts: Vec<HostOut<'a>>,
+    datastores: Vec<&'a Datastore>,
+    images: Vec<&'a Image>,
+    containers: Vec<&'a ContainerVm>,
+    wishes: Vec<&'a PlacementWish>,
+    reservations: Vec<Record>,
+    rules: Vec<&'a Rule>,
+    departed: Vec<(&'a ContainerId, &'a Departed)>,
+    keys: Vec<(&'a IdempotencyKey, &'a Kept)>,
+    events_dropped: u64,
+    events: Vec<&'a Event>,
+    happenings_dropped: u64,
+    happenings: Vec<&'a Happening>,
+    promises: Vec<(&'a ClusterId, &'a Promise)>,
+    roll_call: Option<(Timestamp, Vec<HostId>)>,
+    feature_level: FeatureLevel,
+    speakers: Vec<(u64, Speaker)>,
+    tokens: Vec<&'a Token>,
+    revoked: &'a Revocations,
+}
+
+#[derive(Deserialize)]
+pub(super) struct Read {
+    index: u64,
+    time: Timestamp,
+    cell: Option<CellId>,
+    incarnation: Incarnation,
+    clusters: Vec<Cluster>,
+    endpoints: Vec<Endpoint>,
+    hosts: Vec<HostIn>,
+    datastores: Vec<Datastore>,
+    images: Vec<Image>,
+    containers: Vec<ContainerVm>,
+    wishes: Vec<Arc<PlacementWish>>,
+    reservations: Vec<Record>,
+    rules: Vec<Rule>,
+    departed: Vec<(ContainerId, Departed)>,
+    keys: Vec<(IdempotencyKey, Kept)>,
+    events_dropped: u64,
+    events: Vec<Event>,
+    happenings_dropped: u64,
+    happenings: Vec<Happening>,
+    promises: Vec<(ClusterId, Promise)>,
+    roll_call: Option<(Timestamp, Vec<HostId>)>,
+    feature_level: FeatureLevel,
+    speakers: Vec<(u64, Speaker)>,
+    tokens: Vec<Token>,
+    revoked: Revocations,
+}
+
+/// A host with what it holds.
+#[derive(Serialize)]
+struct HostOut<'a> {
+    id: HostId,
+    cluster: ClusterId,
+    state: &'a HostState,
+    maintenance: bool,
+    facts: &'a HostFacts,
+    charged: Resources,
+    held: HeldOut<'a>,
+    placed: u32,
+    meta: &'a Meta,
+}
+
+#[derive(Serialize)]
+struct HeldOut<'a> {
+    reserved: Bytes,
+    resources: &'a BTreeMap<String, u64>,
+    numa: &'a [Resources],
+}
+
+/// The sums are read and made again from what is placed.
+#[derive(Deserialize)]
+struct HostIn {
+    id: HostId,
+    cluster: ClusterId,
+    state: HostState,
+    maintenance: bool,
+    facts: Arc<HostFacts>,
+    _charged: Resources,
+    _held: HeldIn,
+    _placed: u32,
+    meta: Meta,
+}
+
+#[derive(Deserialize)]
+struct HeldIn {
+    _reserved: Bytes,
+    _resources: BTreeMap<String, u64>,
+    _numa: Vec<Resources>,
+}
+
+impl<'a> HostOut<'a> {
+    fn of(fleet: &Fleet, host: &'a Host) -> Self {
+        let HostLoad { charged, reserved, placed } = fleet.load_of_host(host);
+        Self {
+            id: host.id,
+            cluster: host.cluster,
+            state: &host.state,
+            maintenance: host.maintenance,
+            facts: &host.facts,
+            charged,
+            held: HeldOut { reserved, resources: &host.held.resources, numa: &host.held.numa },
+            placed,
+            meta: &host.meta,
+        }
+    }
+}
+
+impl From<HostIn> for HostRecord {
+    fn from(read: HostIn) -> Self {
+        let HostIn { id, cluster, state, maintenance, facts, meta, .. } = read;
+        let held = Held::default();
+        HostRecord::new(Host { id, cluster, state, maintenance, facts, held, row: 0, meta })
+    }
+}
+
+/// A reservation, with the position of its wish: many share one.
+#[derive(Serialize, Deserialize)]
+struct Record {
+    id: ReservationId,
+    wish: u32,
+    gang: Option<GangId>,
+    place: Place,
+    charge: Resources,
+    expires_at: Option<Timestamp>,
+    meta: Meta,
+}
+
+/// Each wish once, in the order in which reservations name them first.
+fn shared_wishes(fleet: &Fleet) -> (Vec<&PlacementWish>, Vec<Record>) {
+    let mut wishes = Vec::new();
+    let mut positions = BTreeMap::new();
+    let mut records = Vec::with_capacity(fleet.reservations.len());
+    for held in fleet.reservations() {
+        let shape = (&held.wish.demand, &held.wish.labels);
+        let wish = *positions.entry(shape).or_insert_with(|| {
+            wishes.push(held.wish.as_ref());
+            u32::try_from(wishes.len() - 1).unwrap_or(u32::MAX)
+        });
+        records.push(Record {
+            id: held.id,
+            wish,
+            gang: held.gang,
+            place: held.place.clone(),
+            charge: held.charge,
+            expires_at: held.expires_at,
+            meta: held.meta.clone(),
+        });
+    }
+    (wishes, records)
+}
+
+impl Record {
+    fn into_record(self, wishes: &[(Arc<PlacementWish>, u64)]) -> Option<ReservationRecord> {
+        let (wish, hash) = wishes.get(usize::try_from(self.wish).ok()?)?;
+        let held = Reservation {
+            id: self.id,
+            wish: Arc::clone(wish),
+            gang: self.gang,
+            place: self.place,
+            charge: self.charge,
+            expires_at: self.expires_at,
+            meta: self.meta,
+        };
+        Some(ReservationRecord::new(held, *hash))
+    }
+}
+
+pub(super) fn encode(fleet: &Fleet) -> Vec<u8> {
+    let (wishes, reservations) = shared_wishes(fleet);
+    codec::encode(&Write {
+        index: fleet.index,
+        time: fleet.time,
+        cell: fleet.cell,
+        incarnation: fleet.incarnation,
+        clusters: fleet.clusters().collect(),
+        endpoints: fleet.endpoints().collect(),
+        hosts: fleet.hosts().map(|host| HostOut::of(fleet, host)).collect(),
+        datastores: fleet.datastores().collect(),
+        images: fleet.images.values().map(AsRef::as_ref).collect(),
+        containers: fleet.containers().collect(),
+        wishes,
+        reservations,
+        rules: fleet.rules().map(AsRef::as_ref).collect(),
+        departed: fleet.departed.iter().collect(),
+        keys: fleet.keys.iter().collect(),
+        events_dropped: fleet.events.dropped(),
+        events: fleet.events.iter().collect(),
+        happenings_dropped: fleet.happenings.dropped(),
+        happenings: fleet.happenings.iter().collect(),
+        promises: fleet.promises.iter().collect(),
+        roll_call: fleet
+            .roll_call
+            .as_ref()
+            .map(|call| (call.since, call.awaited.iter().copied().collect())),
+        feature_level: fleet.feature_level,
+        speakers: fleet.speakers.iter().map(|(replica, said)| (*replica, *said)).collect(),
+        tokens: fleet.tokens().collect(),
+        revoked: fleet.revocations(),
+    })
+}
+
+/// Without names and indexes.
+pub(super) fn decode(payload: &[u8]) -> Result<Fleet, FormatError> {
+    fleet_of(codec::decode(payload, payload.len())?)
+}
+
+pub(super) fn fleet_of(read: Read) -> Result<Fleet, FormatError> {
+    if read.feature_level > FeatureLevel::NEWEST {
+        return Err(FormatError::FeatureLevel {
+            found: read.feature_level,
+            newest: FeatureLevel::NEWEST,
+        });
+    }
+    let mut departed = DepartedLog::default();
+    for (id, record) in read.departed {
+        departed.add(id, record);
+    }
+    let mut keys = Keys::default();
+    for (key, kept) in read.keys {
+        keys.put(key, kept);
+    }
+    let mut rules = RuleBook::default();
+    for rule in read.rules {
+        rules.put(Arc::new(rule));
+    }
+    let mut tokens = Tokens::default();
+    for token in read.tokens {
+        tokens.put(token);
+    }
+    let wishes: Vec<_> =
+        read.wishes.into_iter().map(|wish| (wish.clone(), hash::wish(&wish))).collect();
+    let mut reservations = OrdMap::new();
+    for record in read.reservations {
+        let id = record.id;
+        let held = record.into_record(&wishes).ok_or_else(|| {
+            FormatError::Contradiction(format!("{id} has a wish that is not there"))
+        })?;
+        reservations.insert(id, Arc::new(held));
+    }
+    Ok(Fleet {
+        index: read.index,
+        time: read.time,
+        cell: read.cell,
+        incarnation: read.incarnation,
+        clusters: read.clusters.into_iter().map(|o| (o.id, Arc::new(o))).collect(),
+        endpoints: read.endpoints.into_iter().map(|o| (o.id, Arc::new(o))).collect(),
+        hosts: read.hosts.into_iter().map(|o| (o.id, Arc::new(o.into()))).collect(),
+        datastores: read.datastores.into_iter().map(|o| (o.id, Arc::new(o))).collect(),
+        images: read.images.into_iter().map(|o| ((o.id, o.meta.endpoint), Arc::new(o))).collect(),
+        containers: read.containers.into_iter().map(|o| (o.id, Arc::new(o))).collect(),
+        reservations,
+        rules,
+        departed,
+        keys,
+        events: EventLog::from_parts(read.events, read.events_dropped),
+        happenings: HappeningLog::from_parts(read.happenings, read.happenings_dropped),
+        promises: read.promises.into_iter().collect(),
+        roll_call: read
+            .roll_call
+            .map(|(since, awaited)| RollCall { since, awaited: awaited.into_iter().collect() }),
+        feature_level: read.feature_level,
+        speakers: read.speakers.into_iter().collect(),
+        tokens,
+        revoked: Revoked::new(read.revoked),
+        ..Fleet::default()
+    })
+}

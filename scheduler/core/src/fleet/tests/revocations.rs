@@ -1,0 +1,152 @@
+//! Revoked certificates: whose commands count, whom it may not hit, and when it is forgotten.
+
+use super::super::testing::*;
+use super::super::{Fleet, Speaker};
+use crate::fleet::auth::revocations::{ENDPOINT_CERTIFIED_MS, REVOCATIONS_MAX};
+use berth_model::auth::certificate::{Certificate, Holder};
+use berth_model::change::Change;
+use berth_model::command::{Command, CommandBody, Principal};
+use berth_model::{EndpointId, FeatureLevel, Rejection, Timestamp};
+
+const LONGEST_MS: u64 = 1000;
+
+pub(super) fn revoke(role: &str, id: &str) -> CommandBody {
+    let holder = Holder::new(role, id);
+    CommandBody::RevokeCertificates { holder, until: None, longest_ms: LONGEST_MS }
+}
+
+fn revoke_until(role: &str, id: &str, until: u64) -> CommandBody {
+    let (holder, until) = (Holder::new(role, id), Some(Timestamp(until)));
+    CommandBody::RevokeCertificates { holder, until, longest_ms: LONGEST_MS }
+}
+
+fn alice(issued_at: u64) -> Certificate {
+    Certificate { holder: Holder::new("client", "alice"), issued_at: Timestamp(issued_at) }
+}
+
+#[test]
+fn what_a_holder_had_counts_no_longer_and_what_they_get_afterwards_does() {
+    let mut cell = Cell::shared(1);
+    let drain = |issued_at| Command {
+        principal: Principal::Certificate(alice(issued_at)),
+        ..command(
+            EndpointId::SYSTEM,
+            CommandBody::SetMaintenance { host: host_id(1), maintenance: true },
+        )
+    };
+    cell.apply_command(drain(cell.time)).unwrap();
+    let revoked = cell.apply(revoke("client", "alice"));
+    let at = cell.time;
+    assert_eq!(revoked, Ok(Change::CertificatesRevoked { at: Timestamp(at) }));
+    assert_eq!(cell.apply_command(drain(at)), Err(Rejection::CertificateRevoked));
+    cell.apply_command(drain(at + 1)).unwrap();
+    assert!(cell.fleet.revokes(&alice(at)) && !cell.fleet.revokes(&alice(at + 1)));
+    let bob = Certificate { holder: Holder::new("client", "bob"), ..alice(at) };
+    assert!(!cell.fleet.revokes(&bob));
+    let read = Fleet::decode(&cell.fleet.encode()).unwrap();
+    assert!(read.revokes(&alice(at)));
+    assert_eq!(read.state_hash(), cell.fleet.state_hash());
+}
+
+#[test]
+fn it_is_forgotten_once_the_last_of_them_has_expired() {
+    let mut cell = Cell::new();
+    let empty = cell.fleet.revoked.clone();
+    cell.apply(revoke("client", "alice")).unwrap();
+    let at = cell.time;
+    cell.time = at + LONGEST_MS - 2;
+    cell.apply(CommandBody::Release { ids: Vec::new() }).unwrap();
+    assert!(cell.fleet.revokes(&alice(at)));
+    cell.apply(CommandBody::Release { ids: Vec::new() }).unwrap();
+    assert_eq!(cell.fleet.revoked, empty);
+}
+
+#[test]
+fn no_replica_is_cut_off_by_a_slip() {
+    let mut cell = Cell::new();
+    cell.apply(speaks(2, FeatureLevel::FIRST)).unwrap();
+    let refused = cell.apply(revoke("scheduler", "2"));
+    assert_eq!(refused, Err(Rejection::ReplicaShows { replica: 2 }));
+    assert!(cell.fleet.revocations().is_empty());
+    // Once it shows another, that one alone is kept. Who is not in the group needs none.
+    let Speaker { newest, nodes, certified_at: old } = cell.fleet.spoken_by(2).unwrap();
+    let certified_at = Timestamp(cell.time);
+    cell.apply(CommandBody::ReplicaSpeaks { replica: 2, newest, nodes, certified_at }).unwrap();
+    assert_eq!(cell.apply(revoke("scheduler", "2")), Err(Rejection::ReplicaShows { replica: 2 }));
+    cell.apply(revoke_until("scheduler", "2", certified_at.0 - 1)).unwrap();
+    let shown = |issued_at| Certificate { holder: Holder::new("scheduler", "2"), issued_at };
+    assert!(cell.fleet.revokes(&shown(old)) && !cell.fleet.revokes(&shown(certified_at)));
+    cell.apply(revoke("scheduler", "3")).unwrap();
+}
+
+#[test]
+fn a_newer_one_can_be_kept_and_what_was_revoked_stays_so() {
+    let mut cell = Cell::new();
+    cell.apply(revoke_until("client", "alice", 700)).unwrap();
+    assert!(cell.fleet.revokes(&alice(700)) && !cell.fleet.revokes(&alice(701)));
+    let again = cell.apply(revoke_until("client", "alice", 500));
+    assert_eq!(again, Ok(Change::CertificatesRevoked { at: Timestamp(700) }));
+    // Nobody can say what will be issued.
+    cell.apply(revoke_until("client", "alice", u64::MAX)).unwrap();
+    assert!(cell.fleet.revokes(&alice(cell.time)) && !cell.fleet.revokes(&alice(cell.time + 1)));
+}
+
+#[test]
+fn there_are_so_many_and_each_names_a_holder() {
+    let mut cell = Cell::new();
+    for (role, id) in [("client", ""), ("", "a"), ("client", "a/b"), ("client", "a b")] {
+        assert!(matches!(cell.apply(revoke(role, id)), Err(Rejection::Invalid { .. })), "{id}");
+    }
+    let mut held = (**cell.fleet.revocations()).clone();
+    let one =
+        berth_model::auth::certificate::Revocation { at: Timestamp(0), ends: Timestamp(u64::MAX) };
+    held.extend((0..REVOCATIONS_MAX).map(|n| (Holder::new("client", format!("c{n}")), one)));
+    cell.fleet.revoked = crate::fleet::auth::revocations::Revoked::new(held);
+    assert!(matches!(cell.apply(revoke("client", "one-more")), Err(Rejection::Invalid { .. })));
+    cell.apply(revoke("client", "c0")).unwrap();
+}
+
+#[test]
+fn certificates_of_an_endpoint_end_with_it_and_are_nothing_to_the_next_of_its_name() {
+    let shown = |issued_at| Certificate {
+        holder: Holder::new("endpoint", "other"),
+        issued_at: Timestamp(issued_at),
+    };
+    for level in [FeatureLevel::FIRST, FeatureLevel::ENDPOINTS_REVOKED] {
+        let mut cell = Cell::new();
+        cell.raise_level(level);
+        let old = shown(cell.time);
+        cell.apply(CommandBody::RemoveEndpoint { id: OTHER_ENDPOINT }).unwrap();
+        let (id, name) = (EndpointId::from_bytes([3; 16]), "other".to_owned());
+        let defaults = Default::default();
+        cell.apply(CommandBody::CreateEndpoint { id, name, defaults }).unwrap();
+        let knows = level >= FeatureLevel::ENDPOINTS_REVOKED;
+        assert_eq!(cell.fleet.revokes(&old), knows, "replicas of {level} agree");
+        assert!(!cell.fleet.revokes(&shown(cell.time)));
+    }
+    let issued_days = u64::from(berth_wire::pki::ISSUED_DAYS);
+    assert!(ENDPOINT_CERTIFIED_MS > issued_days * 24 * 60 * 60 * 1000);
+}
+
+#[test]
+fn endpoints_that_went_first_make_way_for_other_revocations() {
+    let mut cell = Cell::new();
+    cell.raise_level(FeatureLevel::ENDPOINTS_REVOKED);
+    let revoke = |id: &str| {
+        let holder = Holder::new("client", id);
+        CommandBody::RevokeCertificates { holder, until: None, longest_ms: 1 << 40 }
+    };
+    cell.apply(revoke("alice")).unwrap();
+    for n in 0..REVOCATIONS_MAX {
+        let (id, name) = (EndpointId::from_bytes([3; 16]), format!("e{n}"));
+        let defaults = Default::default();
+        cell.apply(CommandBody::CreateEndpoint { id, name, defaults }).unwrap();
+        cell.apply(CommandBody::RemoveEndpoint { id }).unwrap();
+    }
+    cell.apply(revoke("bob")).unwrap();
+    let held = cell.fleet.revocations();
+    let has = |role: &str, id: &str| held.contains_key(&Holder::new(role, id));
+    assert_eq!(held.len(), REVOCATIONS_MAX);
+    assert!(has("client", "alice") && has("client", "bob"));
+    assert!(!has("endpoint", "e0") && !has("endpoint", "e1") && has("endpoint", "e2"));
+}

@@ -1,0 +1,114 @@
+//! Tokens: who is let in, for how long, and what they may still change.
+
+use super::super::testing::*;
+use berth_model::auth::token::{Digest, Joiner};
+use berth_model::change::Change;
+use berth_model::command::{Command, CommandBody, NewToken, Principal};
+use berth_model::rejection::NameKind;
+use berth_model::{
+    Access, Credential, EndpointId, Grant, HostState, Rejection, Timestamp, TokenId,
+};
+
+pub(super) fn token_id(n: u8) -> TokenId {
+    TokenId::from_bytes([n; 16])
+}
+
+/// Of the whole cell, without an end.
+pub(super) fn new_token(n: u8, grant: Grant) -> NewToken {
+    NewToken {
+        id: token_id(n),
+        name: format!("token-{n}"),
+        endpoint: EndpointId::SYSTEM,
+        grant,
+        digest: Digest::from_bytes([n; 32]),
+        lifetime_ms: None,
+    }
+}
+
+pub(super) fn create(new: NewToken) -> CommandBody {
+    CommandBody::CreateToken(Box::new(new))
+}
+
+fn operator(n: u8) -> NewToken {
+    new_token(n, Grant::Api(Access::Operator))
+}
+
+#[test]
+fn who_shows_the_secret_is_known_until_the_token_ends_or_is_revoked() {
+    let mut cell = Cell::new();
+    let credential = |n: u8| -> Credential {
+        let digits = format!("{n:02x}");
+        format!("berth-{}-{}", digits.repeat(16), digits.repeat(32)).parse().unwrap()
+    };
+    let (own, other) = (credential(1), credential(2));
+    let new = |shown: &Credential, lifetime_ms| NewToken {
+        id: shown.id(),
+        digest: shown.digest(),
+        lifetime_ms,
+        ..operator(shown.id().as_bytes()[0])
+    };
+    cell.apply(create(new(&own, Some(1000)))).unwrap();
+    let made = cell.time;
+    let known = |cell: &Cell, shown, now| cell.fleet.token_shown(shown, Timestamp(now)).is_some();
+    assert!(known(&cell, &own, 0) && known(&cell, &own, made + 999));
+    assert!(!known(&cell, &own, made + 1000), "no command need come for a token to end");
+    assert!(!known(&cell, &other, 0));
+    cell.apply(CommandBody::RevokeToken { id: own.id() }).unwrap();
+    assert!(!known(&cell, &own, 0));
+    let again = cell.apply(CommandBody::RevokeToken { id: own.id() });
+    assert_eq!(again, Err(Rejection::NoSuchToken(own.id())));
+}
+
+#[test]
+fn a_revoked_holder_changes_nothing_even_with_a_command_on_its_way() {
+    let mut cell = Cell::shared(1);
+    cell.apply(create(operator(1))).unwrap();
+    let drain = |maintenance| Command {
+        principal: Principal::Token(token_id(1)),
+        ..command(EndpointId::SYSTEM, CommandBody::SetMaintenance { host: host_id(1), maintenance })
+    };
+    cell.apply_command(drain(true)).unwrap();
+    cell.apply(CommandBody::RevokeToken { id: token_id(1) }).unwrap();
+    assert_eq!(cell.apply_command(drain(false)), Err(Rejection::TokenEnded));
+    let host = cell.fleet.host(host_id(1)).unwrap();
+    assert!(matches!(host.state, HostState::Connected { .. }) && host.maintenance);
+}
+
+#[test]
+fn a_name_is_taken_once_and_free_again_after() {
+    let mut cell = Cell::new();
+    cell.apply(create(operator(1))).unwrap();
+    let same_name = || NewToken { name: "token-1".to_owned(), ..operator(2) };
+    let taken = cell.apply(create(same_name()));
+    assert!(matches!(taken, Err(Rejection::NameTaken { kind: NameKind::Token, .. })), "{taken:?}");
+    cell.apply(CommandBody::RevokeToken { id: token_id(1) }).unwrap();
+    assert_eq!(cell.apply(create(same_name())), Ok(Change::TokenCreated { token: token_id(2) }));
+}
+
+#[test]
+fn the_tokens_of_an_endpoint_go_with_it() {
+    let mut cell = Cell::new();
+    let of = |endpoint| NewToken { endpoint, ..operator(1) };
+    let nobody = EndpointId::from_bytes([9; 16]);
+    assert_eq!(cell.apply(create(of(nobody))), Err(Rejection::NoSuchEndpoint));
+    cell.apply(create(of(OTHER_ENDPOINT))).unwrap();
+    cell.apply(create(operator(2))).unwrap();
+    cell.apply(CommandBody::RemoveEndpoint { id: OTHER_ENDPOINT }).unwrap();
+    let left: Vec<TokenId> = cell.fleet.tokens().map(|token| token.id).collect();
+    assert_eq!(left, [token_id(2)]);
+}
+
+#[test]
+fn a_join_token_is_good_for_so_many_machines() {
+    let mut cell = Cell::new();
+    let join = |left| new_token(1, Grant::Join { process: Joiner::NewHost, left });
+    assert!(matches!(cell.apply(create(join(0))), Err(Rejection::Invalid { .. })));
+    cell.apply(create(join(2))).unwrap();
+    let spend = || CommandBody::SpendToken { id: token_id(1) };
+    assert_eq!(cell.apply(spend()), Ok(Change::TokenSpent { left: 1 }));
+    assert_eq!(cell.apply(spend()), Ok(Change::TokenSpent { left: 0 }));
+    assert_eq!(cell.apply(spend()), Err(Rejection::NoSuchToken(token_id(1))));
+    cell.apply(create(operator(2))).unwrap();
+    let not_for_that = cell.apply(CommandBody::SpendToken { id: token_id(2) });
+    assert!(matches!(not_for_that, Err(Rejection::Invalid { .. })));
+}

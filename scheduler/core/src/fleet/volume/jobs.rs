@@ -1,0 +1,418 @@
+//! Jobs of volumes: what takes time, one at a time, and what follows it.
+//!
+//! ```text
+//!  StartVolumeJob ─► Going ──────────── Done, Failed ─► ended, kept for people
+//!                      └─► Cancelled ──┘      └─ of a move ─► Clear of what is left over ─► as the move ended
+//! ```
+//!
+//! Promises: whoever does a job may die at any point, and it is done again from here; a disk is charged
+//! wherever files of it may lie. Does not: have anything done, which the leader's replica does; nor look at
+//! a disk: which snapshots it has, nodes tell.
+
+use super::check_free;
+use crate::fleet::admit::invalid;
+use crate::fleet::names::{check_name, taken};
+use crate::fleet::{At, Fleet, hash};
+use berth_model::change::{Answer, Change};
+use berth_model::rejection::NameKind;
+use berth_model::volume::{SNAPSHOTS_MAX, series};
+use berth_model::{
+    ContainerId, ContainerSpec, DatastoreId, EndpointId, JobReport, JobState, Rejection, Timestamp,
+    VmState, Volume, VolumeId, VolumeJob, VolumePlace, VolumeSnapshot, VolumeState, VolumeWork,
+};
+use std::sync::Arc;
+
+/// Longest `note` or `why`, in characters.
+const WORDS_MAX: usize = 500;
+const JUST_BEGUN: JobState = JobState::Going { permille: 0 };
+
+impl Fleet {
+    /// Those of which something goes on, in the order of their ids, those being removed too.
+    pub fn volumes_at_work(&self) -> impl Iterator<Item = &Volume> {
+        self.indexes.volumes_at_work.iter().filter_map(|id| self.volume(*id))
+    }
+
+    pub(in crate::fleet) fn start_volume_job(
+        &mut self,
+        at: At,
+        id: VolumeId,
+        work: VolumeWork,
+    ) -> Answer {
+        let volume = self.touchable_volume(at, id)?;
+        if volume.state == VolumeState::Removing {
+            return Err(Rejection::NoSuchVolume(id));
+        }
+        check_idle(volume)?;
+        self.check_users_at_rest(id)?;
+        self.check_work(volume, &work)?;
+        let last = volume.job.as_ref().map_or(0, |job| job.since.0);
+        let since = Timestamp(at.time.0.max(last.saturating_add(1)));
+        let job = VolumeJob { work, since, state: JUST_BEGUN };
+        self.change_volume(at, id, |volume| volume.job = Some(job));
+        Ok(Change::VolumeChanged { volume: id })
+    }
+
+    /// What is told late, of a job that has ended or of another, changes nothing.
+    pub(in crate::fleet) fn tell_volume_job(
+        &mut self,
+        at: At,
+        id: VolumeId,
+        since: Timestamp,
+        report: JobReport,
+    ) -> Answer {
+        let volume = self.touchable_volume(at, id)?;
+        let current = volume.job.as_ref();
+        let current = current.filter(|job| job.since == since && job.state.goes_on());
+        let (Some(job), Some(place)) = (current.cloned(), volume.datastore()) else {
+            return Ok(Change::Nothing);
+        };
+        let snapshots = report.snapshots.map_or_else(|| volume.snapshots.clone(), sound);
+        let told = match (&job.work, report.state) {
+            // An endpoint that ends a move does not mean what is left of it, which would stay uncharged.
+            (VolumeWork::Clear { .. }, JobState::Cancelled)
+                if at.endpoint != EndpointId::SYSTEM =>
+            {
+                return Ok(Change::Nothing);
+            }
+            // Nobody has to be asked whether it is too late for that.
+            (VolumeWork::Clear { datastore, end: _ }, JobState::Cancelled) => {
+                let name = self.datastore(*datastore).map_or("", |found| found.name.as_str());
+                JobState::Failed { why: format!("its old files stay on {name}") }
+            }
+            (_, told) => told,
+        };
+        let is_done = matches!(told, JobState::Done { .. });
+        let next = next(job.clone(), place, told);
+        if next == job && snapshots == volume.snapshots {
+            return Ok(Change::Nothing);
+        }
+        self.change_volume(at, id, |volume| {
+            volume.snapshots = snapshots;
+            if is_done {
+                take_over(volume, &job);
+            }
+            volume.job = Some(next);
+        });
+        if self.volume(id).and_then(Volume::datastore) != Some(place) {
+            self.follow_volume(at, id);
+        }
+        Ok(Change::VolumeChanged { volume: id })
+    }
+
+    /// What writes over disks fails in a cell that was restored: they may have newer content since.
+    pub(in crate::fleet) fn give_up_overwriting(&mut self) {
+        let at = At { index: self.index, time: self.time, endpoint: EndpointId::SYSTEM };
+        let volumes = self.volumes_at_work().filter(|volume| is_overwritten(volume));
+        let volumes: Vec<VolumeId> = volumes.map(|volume| volume.id).collect();
+        for id in volumes {
+            self.change_volume(at, id, |volume| {
+                if let Some(job) = &mut volume.job {
+                    job.state = JobState::Failed { why: "the cell was restored".to_owned() };
+                }
+            });
+        }
+    }
+
+    /// It lies elsewhere: its users ask for hosts that reach it there, and their nodes are told.
+    pub(in crate::fleet) fn follow_volume(&mut self, at: At, id: VolumeId) {
+        let users: Vec<ContainerId> = self.volume_users(id).map(|vm| vm.id).collect();
+        for user in users {
+            let Some(vm) = self.container(user) else { continue };
+            let before = hash::container_made(vm);
+            let mut spec = ContainerSpec::clone(&vm.spec);
+            // These are in the order in which `ask_for_volumes` took them. One that a restored cell found again
+            // may have another name there.
+            let places = spec.mounted().into_keys().filter_map(|id| self.volume(id)?.datastore());
+            for (disk, place) in spec.demand.disks.iter_mut().zip(places) {
+                disk.datastore = Some(place);
+            }
+            self.hash.take(before);
+            self.change_container(at, user, |vm| {
+                vm.spec = Arc::new(spec);
+                // What refused it was about another place.
+                if let VmState::Pending { refused } | VmState::Waiting { refused, .. } =
+                    &mut vm.state
+                {
+                    *refused = None;
+                }
+            });
+            if let Some(after) = self.container(user).map(hash::container_made) {
+                self.hash.add(after);
+            }
+        }
+        self.note_opportunity(at.index);
+    }
+}
+
+impl Fleet {
+    fn check_work(&self, volume: &Volume, work: &VolumeWork) -> Result<(), Rejection> {
+        let Some(place) = volume.datastore() else {
+            let rule =
+                "one that is a disk; the NFS server keeps snapshots and copies of its directories";
+            return Err(invalid("volume", &volume.name, rule));
+        };
+        match work {
+            VolumeWork::Snapshot { name, keep: _ } => {
+                self.check_writable(volume)?;
+                check_name(NameKind::Snapshot, name)?;
+                if has_snapshot(volume, name) {
+                    return Err(taken(NameKind::Snapshot, name));
+                }
+                if volume.snapshots.len() >= SNAPSHOTS_MAX {
+                    let more = (volume.snapshots.len() + 1).to_string();
+                    let rule = format!("up to {SNAPSHOTS_MAX}; drop one first");
+                    return Err(invalid("number of snapshots", &more, &rule));
+                }
+                let datastore = self.datastore(place).ok_or(Rejection::NoSuchDatastore(place))?;
+                check_free(volume.size, self.free_for_snapshots(datastore))?;
+                self.check_volume_quotas(volume.endpoint(), &volume.store, volume.size)
+            }
+            VolumeWork::DropSnapshot { name } => {
+                self.check_writable(volume)?;
+                check_snapshot(volume, name)
+            }
+            VolumeWork::BackUp { store, name, keep: _ } => {
+                check_backup(store, &format!("{}/{name}", volume.name))?;
+                self.check_folder(volume, work)
+            }
+            VolumeWork::Revert { snapshot } => {
+                check_snapshot(volume, snapshot)?;
+                self.check_unheld(volume)
+            }
+            VolumeWork::Restore { store, backup } => {
+                check_backup(store, backup)?;
+                self.check_folder(volume, work)?;
+                self.check_unheld(volume)
+            }
+            VolumeWork::Verify { store, backup } | VolumeWork::DropBackup { store, backup } => {
+                check_backup(store, backup)?;
+                self.check_folder(volume, work)
+            }
+            VolumeWork::Move { to } => self.check_move(volume, *to),
+            VolumeWork::Clear { .. } => {
+                Err(invalid("job", work.name(), "one to ask for; this follows a move by itself"))
+            }
+        }
+    }
+
+    fn check_move(&self, volume: &Volume, to: DatastoreId) -> Result<(), Rejection> {
+        self.check_writable(volume)?;
+        let datastore = self.datastore(to).ok_or(Rejection::NoSuchDatastore(to))?;
+        if volume.datastore() == Some(to) {
+            let rule = "another than the one that the volume lies on";
+            return Err(invalid("datastore", &datastore.name, rule));
+        }
+        self.check_takes_disks(to, volume.charge())?;
+        check_free(volume.charge(), self.free_on_datastore(datastore))?;
+        match self.volume_holders(volume.id).next() {
+            Some((holder, _)) if !volume.snapshots.is_empty() => {
+                let names: Vec<&str> =
+                    volume.snapshots.iter().map(|snapshot| snapshot.name.as_str()).collect();
+                let (holder, names) = (&holder.name, names.join(", "));
+                Err(in_use(
+                    volume,
+                    format!(
+                        "container VM {holder}; its snapshots {names} move only while nobody has it"
+                    ),
+                ))
+            }
+            Some(_) | None => Ok(()),
+        }
+    }
+
+    /// Backups of one volume share pieces: who deletes one is alone with them, whichever volume the
+    /// job is of.
+    fn check_folder(&self, volume: &Volume, work: &VolumeWork) -> Result<(), Rejection> {
+        let deletes = |work: &VolumeWork| matches!(work, VolumeWork::DropBackup { .. });
+        let others = self.volumes_at_work().filter(|other| other.endpoint() == volume.endpoint());
+        for other in others {
+            if let Some(goes_on) = other.work()
+                && (deletes(work) || deletes(goes_on))
+                && folder(other, goes_on) == folder(volume, work)
+            {
+                return Err(busy(other, goes_on));
+            }
+        }
+        Ok(())
+    }
+
+    /// A disk that only readers have open cannot be changed. Where there is a writer, it is alone.
+    fn check_writable(&self, volume: &Volume) -> Result<(), Rejection> {
+        match self.volume_holders(volume.id).next() {
+            Some((reader, false)) => {
+                let by = format!("container VM {}, which only reads it", reader.name);
+                Err(in_use(volume, by))
+            }
+            Some((_, true)) | None => Ok(()),
+        }
+    }
+
+    fn check_unheld(&self, volume: &Volume) -> Result<(), Rejection> {
+        match self.volume_holders(volume.id).next() {
+            None => Ok(()),
+            Some((holder, _)) => {
+                let (volume, holder) = (volume.name.clone(), holder.name.clone());
+                Err(Rejection::VolumeHeld { volume, holder })
+            }
+        }
+    }
+}
+
+/// Refuses while anything goes on.
+pub(in crate::fleet) fn check_idle(volume: &Volume) -> Result<(), Rejection> {
+    volume.work().map_or(Ok(()), |work| Err(busy(volume, work)))
+}
+
+/// Refuses while the disk gets other content.
+pub(in crate::fleet) fn check_content(volume: &Volume) -> Result<(), Rejection> {
+    if is_overwritten(volume) { check_idle(volume) } else { Ok(()) }
+}
+
+fn busy(volume: &Volume, work: &VolumeWork) -> Rejection {
+    Rejection::VolumeBusy { volume: called(volume), work: work.name().to_owned() }
+}
+
+/// How people can ask for it: the name of one that is being removed may be another's by now.
+pub(in crate::fleet) fn called(volume: &Volume) -> String {
+    let is_named = volume.state != VolumeState::Removing;
+    if is_named { volume.name.clone() } else { volume.id.to_string() }
+}
+
+/// Whoever removes a volume waits for nothing but what a move left behind.
+pub(in crate::fleet) fn cancel(job: &mut VolumeJob) {
+    let ends = matches!(job.state, JobState::Going { .. });
+    if ends && !matches!(job.work, VolumeWork::Clear { .. }) {
+        job.state = JobState::Cancelled;
+    }
+}
+
+/// Without what cannot be: whoever broke out of a guest may have written any into the disk.
+pub(in crate::fleet) fn sound(mut snapshots: Vec<VolumeSnapshot>) -> Vec<VolumeSnapshot> {
+    snapshots.retain(|snapshot| check_name(NameKind::Snapshot, &snapshot.name).is_ok());
+    snapshots.truncate(SNAPSHOTS_MAX);
+    snapshots
+}
+
+/// What becomes of a job of a volume at `place` that is told to be so far.
+fn next(job: VolumeJob, place: DatastoreId, told: JobState) -> VolumeJob {
+    let VolumeJob { work, since, state } = job;
+    let (work, state) = match (told, work) {
+        (JobState::Going { permille }, work) => (work, further(state, permille)),
+        (JobState::Cancelled, work) => (work, JobState::Cancelled),
+        (end, VolumeWork::Move { to }) => {
+            let end = cut(end);
+            let datastore = if matches!(end, JobState::Done { .. }) { place } else { to };
+            (VolumeWork::Clear { datastore, end }, JUST_BEGUN)
+        }
+        (cleared, VolumeWork::Clear { datastore, end }) => {
+            // People asked for a move, and are told of that.
+            let to = if matches!(end, JobState::Done { .. }) { place } else { datastore };
+            (VolumeWork::Move { to }, cut(joined(end, cleared)))
+        }
+        (end, work) => (work, cut(end)),
+    };
+    VolumeJob { work, since, state }
+}
+
+/// It never goes back, and what is cancelled stays so.
+fn further(state: JobState, permille: u16) -> JobState {
+    match state {
+        JobState::Going { permille: before } => {
+            JobState::Going { permille: permille.min(1000).max(before) }
+        }
+        JobState::Cancelled | JobState::Done { .. } | JobState::Failed { .. } => state,
+    }
+}
+
+/// How a move ended, and why something is left of it.
+fn joined(end: JobState, cleared: JobState) -> JobState {
+    let JobState::Failed { why: left } = cleared else { return end };
+    let join = |text: String| if text.is_empty() { left } else { format!("{text}; {left}") };
+    match end {
+        JobState::Done { note } => JobState::Done { note: join(note) },
+        JobState::Failed { why } => JobState::Failed { why: join(why) },
+        JobState::Going { .. } | JobState::Cancelled => end,
+    }
+}
+
+fn cut(end: JobState) -> JobState {
+    let cut = |text: String| text.chars().take(WORDS_MAX).collect();
+    match end {
+        JobState::Done { note } => JobState::Done { note: cut(note) },
+        JobState::Failed { why } => JobState::Failed { why: cut(why) },
+        JobState::Going { .. } | JobState::Cancelled => end,
+    }
+}
+
+/// What a job that is done has changed.
+fn take_over(volume: &mut Volume, job: &VolumeJob) {
+    match &job.work {
+        VolumeWork::BackUp { store, name, keep: _ } => {
+            let series = series(name).map(|series| format!("{store}/{series}"));
+            volume.backups.insert(series.unwrap_or_else(|| store.clone()), job.since);
+        }
+        VolumeWork::Restore { .. } => {
+            if volume.state == VolumeState::Planned {
+                volume.state = VolumeState::Ready;
+            }
+        }
+        VolumeWork::Move { to } => {
+            if let VolumePlace::Disk { datastore, folder: _ } = &mut volume.place {
+                *datastore = *to;
+            }
+        }
+        VolumeWork::Snapshot { .. }
+        | VolumeWork::DropSnapshot { .. }
+        | VolumeWork::Revert { .. }
+        | VolumeWork::Verify { .. }
+        | VolumeWork::Clear { .. }
+        | VolumeWork::DropBackup { .. } => {}
+    }
+}
+
+fn is_overwritten(volume: &Volume) -> bool {
+    matches!(volume.work(), Some(VolumeWork::Revert { .. } | VolumeWork::Restore { .. }))
+}
+
+fn has_snapshot(volume: &Volume, name: &str) -> bool {
+    volume.snapshots.iter().any(|snapshot| snapshot.name == name)
+}
+
+fn check_snapshot(volume: &Volume, name: &str) -> Result<(), Rejection> {
+    if has_snapshot(volume, name) {
+        return Ok(());
+    }
+    Err(invalid("snapshot", name, &format!("one that volume {} has", volume.name)))
+}
+
+/// The backup store that a job needs, and the volume whose backups it is about.
+fn folder<'a>(volume: &'a Volume, work: &'a VolumeWork) -> Option<(&'a str, &'a str)> {
+    match work {
+        VolumeWork::BackUp { store, .. } => Some((store.as_str(), volume.name.as_str())),
+        VolumeWork::Restore { store, backup }
+        | VolumeWork::Verify { store, backup }
+        | VolumeWork::DropBackup { store, backup } => {
+            Some((store.as_str(), backup.split_once('/')?.0))
+        }
+        VolumeWork::Snapshot { .. }
+        | VolumeWork::DropSnapshot { .. }
+        | VolumeWork::Revert { .. }
+        | VolumeWork::Move { .. }
+        | VolumeWork::Clear { .. } => None,
+    }
+}
+
+/// All of it becomes parts of paths.
+fn check_backup(store: &str, backup: &str) -> Result<(), Rejection> {
+    let is_name = |text: &str| check_name(NameKind::Volume, text).is_ok();
+    let parts = backup.split_once('/');
+    if is_name(store) && parts.is_some_and(|(volume, name)| is_name(volume) && is_name(name)) {
+        return Ok(());
+    }
+    let rule = "`volume/name` in a backup store, each of letters, digits, `_`, `.` and `-`";
+    Err(invalid("backup", &format!("{store}: {backup}"), rule))
+}
+
+fn in_use(volume: &Volume, by: String) -> Rejection {
+    Rejection::InUse { what: format!("volume {}", volume.name), by }
+}

@@ -1,0 +1,370 @@
+//! Volumes: recorded, grown, labelled, removed.
+//!
+//! ```text
+//!  CreateVolume ─► Planned ── VmStarted ─► Ready ── RemoveVolume ─► Removing ── VolumeGone ─► gone
+//!                     └─ RemoveVolume, never asked for by a start ──────────────────────────► gone
+//! ```
+//!
+//! Promises: a volume is charged on its datastore and on its endpoint's quota as long as its record is there.
+//! Does not: make or delete a disk, which nodes do; nor say who has a volume, see `mounts`, or where
+//! new ones go, see `volume_stores`.
+
+pub(super) mod jobs;
+pub(super) mod mounts;
+pub(super) mod schedules;
+pub(super) mod stores;
+
+use super::admit::invalid;
+use super::cell::bootstrap::id_taken;
+use super::container::happenings::is_told_gone;
+use super::names::{check_name, taken};
+use super::rules::Way;
+use super::volume::jobs::{cancel, check_idle, sound};
+use super::{At, Fleet, hash};
+use berth_model::change::{Answer, Change};
+use berth_model::command::NewVolume;
+use berth_model::rejection::NameKind;
+use berth_model::volume::{SIZE_MAX, SIZE_MIN};
+use berth_model::{
+    Bytes, ContainerVm, DatastoreId, Deed, EndpointId, Epoch, HostId, JobState, Named, Refusal,
+    Rejection, Told, Usage, Volume, VolumeId, VolumePlace, VolumeState,
+};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+/// Longest name of a folder or label.
+const PART_MAX: usize = 64;
+/// Beyond all that a cell ever gives: see `Incarnation::epoch_after`.
+const EPOCH_MAX: Epoch = Epoch(u64::MAX / 2);
+
+impl Fleet {
+    pub fn volume(&self, id: VolumeId) -> Option<&Volume> {
+        self.volumes.get(&id).map(AsRef::as_ref)
+    }
+
+    /// Every volume, those being removed too, in the order of their ids.
+    pub fn volumes(&self) -> impl Iterator<Item = &Volume> {
+        self.volumes.values().map(AsRef::as_ref)
+    }
+
+    /// Those of one endpoint, or all for `EndpointId::SYSTEM`, without those being removed.
+    pub fn volumes_of(&self, endpoint: EndpointId) -> impl Iterator<Item = &Volume> {
+        self.volumes().filter(move |volume| {
+            (endpoint == EndpointId::SYSTEM || volume.endpoint() == endpoint)
+                && volume.state != VolumeState::Removing
+        })
+    }
+
+    pub fn volume_named(&self, endpoint: EndpointId, name: &str) -> Option<&Volume> {
+        self.volume(*self.names.volumes.get(&(endpoint, name.to_owned()))?)
+    }
+
+    /// All that name it, but those of which only files are left.
+    pub fn volume_users(&self, id: VolumeId) -> impl Iterator<Item = &ContainerVm> {
+        let users = self.indexes.volume_users.get(&id);
+        let users = users.into_iter().flatten().filter_map(|id| self.container(*id));
+        users.filter(|vm| !is_told_gone(&vm.state))
+    }
+}
+
+impl Fleet {
+    pub(super) fn create_volume(&mut self, at: At, new: NewVolume) -> Answer {
+        let new = NewVolume { snapshots: sound(new.snapshots), ..new };
+        let endpoint = at.endpoint;
+        if !self.endpoints.contains_key(&endpoint) {
+            return Err(Rejection::NoSuchEndpoint);
+        }
+        check_name(NameKind::Volume, &new.name)?;
+        if self.names.volumes.contains_key(&(endpoint, new.name.clone())) {
+            return Err(taken(NameKind::Volume, &new.name));
+        }
+        if self.volumes.contains_key(&new.id) {
+            return Err(id_taken("volume id", &new.id));
+        }
+        self.check_place(endpoint, &new)?;
+        let state = match (&new.place, new.epoch) {
+            (VolumePlace::Disk { .. }, None) => VolumeState::Planned,
+            (VolumePlace::Disk { .. }, Some(_)) | (VolumePlace::Nfs { .. }, _) => {
+                VolumeState::Ready
+            }
+        };
+        // One that is adopted may have a record in another cell still, whose epochs began when that was founded:
+        // what follows the present time is above its next.
+        let epoch = new.epoch.map_or(Epoch(0), |found| found.max(Epoch(at.time.0)));
+        let volume = Volume {
+            id: new.id,
+            name: new.name,
+            store: new.store,
+            place: new.place,
+            size: new.size,
+            options: new.options,
+            anonymous: new.anonymous,
+            state,
+            epoch,
+            snapshots: new.snapshots,
+            backups: BTreeMap::new(),
+            job: None,
+            meta: at.meta(endpoint, new.labels),
+        };
+        self.add_volume(at, volume);
+        Ok(Change::VolumeCreated { volume: new.id })
+    }
+
+    /// `keep` leaves the disk to whoever adopts it, also one that was to be deleted.
+    pub(super) fn remove_volume(&mut self, at: At, id: VolumeId, keep: bool) -> Answer {
+        let volume = self.touchable_volume(at, id)?;
+        if volume.state == VolumeState::Removing && !keep {
+            return Ok(Change::Nothing);
+        }
+        if let Some(user) = self.volume_users(id).next() {
+            let what = format!("volume {}", volume.name);
+            return Err(Rejection::InUse { what, by: format!("container VM {}", user.name) });
+        }
+        // One that was cancelled may wait for a datastore that is lost for good.
+        if keep && !volume.job.as_ref().is_some_and(|job| job.state == JobState::Cancelled) {
+            check_idle(volume)?;
+        }
+        self.give_up_volume(at, id, keep);
+        Ok(Change::VolumeChanged { volume: id })
+    }
+
+    /// A node deleted the disk. What a job may still write is deleted after it.
+    pub(super) fn volume_gone(&mut self, at: At, id: VolumeId) -> Answer {
+        let is_gone =
+            |volume: &Volume| volume.state == VolumeState::Removing && volume.work().is_none();
+        if !self.volume(id).is_some_and(is_gone) {
+            return Ok(Change::Nothing);
+        }
+        self.drop_volume(at, id);
+        Ok(Change::VolumeChanged { volume: id })
+    }
+
+    pub(super) fn resize_volume(&mut self, at: At, id: VolumeId, size: Bytes) -> Answer {
+        let volume = self.touchable_volume(at, id)?;
+        if volume.state == VolumeState::Removing {
+            return Err(Rejection::NoSuchVolume(id));
+        }
+        let before = volume.size;
+        let datastore = volume.datastore().ok_or_else(|| no_size(size))?;
+        check_size(size)?;
+        if size < before {
+            let rule = format!("no less than the {before} that it has; volumes only grow");
+            return Err(invalid("volume size", &size.to_string(), &rule));
+        }
+        if size == before {
+            return Ok(Change::Nothing);
+        }
+        check_idle(volume)?;
+        self.check_users_at_rest(id)?;
+        let more = with_snapshots(size - before, volume.snapshots.len());
+        self.check_room(volume.endpoint(), &volume.store, datastore, more)?;
+        self.change_volume(at, id, |volume| volume.size = size);
+        // What runs has it at once.
+        let held_on = self.volume_users(id).filter_map(|vm| vm.state.charged());
+        let hosts: Vec<HostId> = held_on.map(|(host, _)| host).collect();
+        hosts.into_iter().for_each(|host| self.mark_host(host, at.index));
+        Ok(Change::VolumeChanged { volume: id })
+    }
+
+    /// Nodes do nothing by labels, so none is told.
+    pub(super) fn label_volume(
+        &mut self,
+        at: At,
+        id: VolumeId,
+        labels: BTreeMap<String, String>,
+    ) -> Answer {
+        let volume = self.touchable_volume(at, id)?;
+        if volume.state == VolumeState::Removing {
+            return Err(Rejection::NoSuchVolume(id));
+        }
+        if volume.meta.labels == labels {
+            return Ok(Change::Nothing);
+        }
+        self.change_volume(at, id, |volume| volume.meta.labels = labels);
+        Ok(Change::VolumeChanged { volume: id })
+    }
+}
+
+impl Fleet {
+    pub(super) fn add_volume(&mut self, at: At, volume: Volume) {
+        self.names.volumes.insert((volume.endpoint(), volume.name.clone()), volume.id);
+        self.tell_of_volume(at, &volume, Deed::Created);
+        self.put_volume(volume);
+    }
+
+    /// Nothing happens if it is unknown.
+    pub(super) fn change_volume(&mut self, at: At, id: VolumeId, change: impl FnOnce(&mut Volume)) {
+        let Some(before) = self.take_volume(id) else { return };
+        let mut volume = Arc::unwrap_or_clone(before);
+        change(&mut volume);
+        volume.meta.modified = at.index;
+        self.put_volume(volume);
+    }
+
+    /// Its name is free from now on; the record stays as long as there is a disk to delete.
+    pub(super) fn give_up_volume(&mut self, at: At, id: VolumeId, keep: bool) {
+        let Some(volume) = self.volumes.get(&id).cloned() else { return };
+        if volume.state != VolumeState::Removing {
+            self.names.volumes.remove(&(volume.endpoint(), volume.name.clone()));
+            self.tell_of_volume(at, &volume, Deed::Removed);
+        }
+        // Starts that a restored cell forgot had epochs too, and what they wrote is to go as well.
+        let forgotten = self.incarnation.first_epoch();
+        let untouched = volume.state == VolumeState::Planned
+            && volume.epoch == Epoch(0)
+            && volume.job.is_none()
+            && volume.meta.created_at.0 >= forgotten.0;
+        if keep || untouched || volume.datastore().is_none() {
+            self.drop_volume(at, id);
+            return;
+        }
+        self.change_volume(at, id, |volume| {
+            volume.state = VolumeState::Removing;
+            volume.epoch = volume.epoch.max(forgotten);
+            if let Some(job) = &mut volume.job {
+                cancel(job);
+            }
+        });
+    }
+
+    fn drop_volume(&mut self, at: At, id: VolumeId) {
+        self.take_volume(id);
+        self.note_opportunity(at.index);
+    }
+
+    fn put_volume(&mut self, volume: Volume) {
+        self.hash.add(hash::volume(&volume));
+        self.charge_volume(&volume, Way::In);
+        self.indexes.add_volume(&volume);
+        self.volumes.insert(volume.id, Arc::new(volume));
+    }
+
+    fn take_volume(&mut self, id: VolumeId) -> Option<Arc<Volume>> {
+        let volume = self.volumes.remove(&id)?;
+        self.hash.take(hash::volume(&volume));
+        self.charge_volume(&volume, Way::Out);
+        self.indexes.take_volume(&volume);
+        Some(volume)
+    }
+
+    fn charge_volume(&mut self, volume: &Volume, way: Way) {
+        volume.charges().for_each(|(datastore, size)| self.hold_disk(datastore, size, way));
+        self.use_up(volume.endpoint(), disk(volume.charge()), way);
+    }
+
+    fn tell_of_volume(&mut self, at: At, volume: &Volume, deed: Deed) {
+        let subject = Named::Volume { name: volume.name.clone() };
+        self.happened(at, volume.endpoint(), Told { subject, deed });
+    }
+}
+
+impl Fleet {
+    /// Also one that is being removed. To other endpoints it does not exist.
+    pub(super) fn touchable_volume(&self, at: At, id: VolumeId) -> Result<&Volume, Rejection> {
+        let volume = self.volume(id).filter(|volume| at.may_touch(volume.endpoint()));
+        volume.ok_or(Rejection::NoSuchVolume(id))
+    }
+
+    /// Whether a new volume lies in the store that it names, and there is room for it.
+    fn check_place(&self, endpoint: EndpointId, new: &NewVolume) -> Result<(), Rejection> {
+        let class = match &new.place {
+            VolumePlace::Disk { datastore, .. } => {
+                self.datastore(*datastore).map_or("", |datastore| datastore.class.as_str())
+            }
+            VolumePlace::Nfs { .. } => "",
+        };
+        let store = self.volume_store(endpoint, &new.store);
+        if !store.is_some_and(|store| store.place.holds(&new.place, class)) {
+            let rule = "the label of a store of the endpoint, which has the volume's place";
+            return Err(invalid("volume store", &new.store, rule));
+        }
+        if let Some(found) = new.epoch.filter(|found| *found > EPOCH_MAX) {
+            return Err(invalid("epoch of a volume", &found.to_string(), "one that a cell gave"));
+        }
+        match &new.place {
+            VolumePlace::Disk { datastore, .. } => {
+                check_size(new.size)?;
+                if new.epoch.is_none() {
+                    self.check_takes_disks(*datastore, new.size)?;
+                }
+                let more = with_snapshots(new.size, new.snapshots.len());
+                self.check_room(endpoint, &new.store, *datastore, more)
+            }
+            VolumePlace::Nfs { .. } if new.size > Bytes::ZERO => Err(no_size(new.size)),
+            VolumePlace::Nfs { directory, .. } => check_directory(directory),
+        }
+    }
+
+    /// Whether a volume that somebody tells of can be where it says.
+    pub(super) fn is_sound(&self, volume: &Volume) -> bool {
+        match &volume.place {
+            VolumePlace::Disk { datastore, folder } => {
+                self.datastores.contains_key(datastore)
+                    && check_part("folder of volumes", folder).is_ok()
+                    && check_size(volume.size).is_ok()
+            }
+            VolumePlace::Nfs { directory, .. } => {
+                volume.size == Bytes::ZERO && check_directory(directory).is_ok()
+            }
+        }
+    }
+
+    /// Whether datastore and quotas have so much more.
+    fn check_room(
+        &self,
+        endpoint: EndpointId,
+        label: &str,
+        datastore: DatastoreId,
+        more: Bytes,
+    ) -> Result<(), Rejection> {
+        let datastore = self.datastore(datastore).ok_or(Rejection::NoSuchDatastore(datastore))?;
+        check_free(more, self.free_on_datastore(datastore))?;
+        self.check_volume_quotas(endpoint, label, more)
+    }
+}
+
+fn disk(size: Bytes) -> Usage {
+    Usage { disk: size, ..Usage::default() }
+}
+
+/// What a volume of this size is charged, see `Volume::charge`.
+fn with_snapshots(size: Bytes, snapshots: usize) -> Bytes {
+    Bytes(size.0.saturating_mul(1 + snapshots as u64))
+}
+
+pub(super) fn check_free(needed: Bytes, free: Bytes) -> Result<(), Rejection> {
+    if needed <= free {
+        return Ok(());
+    }
+    Err(Rejection::DatastoreRefuses(Refusal::DiskShort { needed, free }))
+}
+
+pub(super) fn check_size(size: Bytes) -> Result<(), Rejection> {
+    if (SIZE_MIN..=SIZE_MAX).contains(&size) {
+        return Ok(());
+    }
+    Err(invalid("volume size", &size.to_string(), &format!("{SIZE_MIN} to {SIZE_MAX}")))
+}
+
+fn no_size(asked: Bytes) -> Rejection {
+    let rule = "none for a volume on NFS, which takes what the export has";
+    invalid("volume size", &asked.to_string(), rule)
+}
+
+/// A directory below its export, and nowhere else.
+fn check_directory(directory: &str) -> Result<(), Rejection> {
+    if directory.split('/').any(|part| matches!(part, "" | "." | "..")) {
+        return Err(invalid("directory of a volume", directory, "a path below the export"));
+    }
+    Ok(())
+}
+
+/// What becomes one part of a path, or of an address.
+pub(super) fn check_part(what: &str, text: &str) -> Result<(), Rejection> {
+    if text.len() <= PART_MAX && check_name(NameKind::Volume, text).is_ok() {
+        return Ok(());
+    }
+    let rule =
+        format!("1 to {PART_MAX} letters, digits, `_`, `.` and `-`, the first a letter or digit");
+    Err(invalid(what, text, &rule))
+}

@@ -1,0 +1,263 @@
+//! Which container VM has which volumes, and what its starts do to them.
+//!
+//! A container VM holds its volumes while it waits for a host, starts, runs, or is being removed and may
+//! still run. That is told by its state; there is no record of it beside that.
+//!
+//! Promises: whoever would become a holder is refused while another holds a disk that either of them writes,
+//! so that the first to start wins, before anything is placed. Each start that writes a disk has a higher
+//! epoch there than all before it. Does not: part two holders that a restored cell remembers; the lock on the
+//! disk does, and the epoch that lies beside it.
+
+use super::jobs::check_content;
+use crate::fleet::admit::invalid;
+use crate::fleet::names::check_name;
+use crate::fleet::{At, Fleet, ORPHAN_OF};
+use berth_model::container::NetworkMode;
+use berth_model::container::device::DEVICES_LABEL;
+use berth_model::migration::Copies;
+use berth_model::rejection::NameKind;
+use berth_model::volume::{KNOWN, Mount, VOLUMES_LABEL};
+use berth_model::{
+    ContainerSpec, ContainerVm, DatastoreId, Demand, DiskDemand, EndpointId, FeatureLevel,
+    Rejection, Volume, VolumeId, VolumeMount, VolumePlace, VolumeState,
+};
+use berth_wire::planted::{self, Bug};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+impl Fleet {
+    /// A volume of `vm` that another holds, so that `vm` cannot run now, and that other.
+    pub fn volume_held(&self, vm: &ContainerVm) -> Option<(&Volume, &ContainerVm)> {
+        if planted::is(Bug::VolumesShared) {
+            return None;
+        }
+        vm.spec.mounted().into_iter().find_map(|(id, writes)| {
+            // An NFS directory has any number of writers.
+            let volume = self.volume(id).filter(|volume| volume.datastore().is_some())?;
+            let others = self.volume_users(id).filter(|one| one.id != vm.id);
+            let mut holders = others.filter(|one| one.state.holds_volumes());
+            let against =
+                holders.find(|one| writes || one.spec.mounted().get(&id) == Some(&true))?;
+            Some((volume, against))
+        })
+    }
+
+    /// Those that have it now, and whether each writes it. A disk has one writer, or only readers.
+    pub fn volume_holders(&self, id: VolumeId) -> impl Iterator<Item = (&ContainerVm, bool)> {
+        let holders = self.volume_users(id).filter(|vm| vm.state.holds_volumes());
+        holders.map(move |vm| (vm, vm.spec.mounted().get(&id) == Some(&true)))
+    }
+
+    /// What a node is told of the container: its spec, with its volumes and networks as they are now.
+    pub(crate) fn spec_for_node(&self, vm: &ContainerVm) -> Arc<ContainerSpec> {
+        let spec = with_volumes(&vm.spec, |id| self.mountable(vm.endpoint(), id).ok().map(told));
+        let Some(attachments) = spec.network.attachments() else { return spec };
+        let mut own = self.with_networks(attachments);
+        // A visit to one that is down is on its networks too, and must not pass for another there.
+        own.nics.retain(|nic| vm.state.holds_volumes() || !self.is_contested(vm.id, nic));
+        let network = NetworkMode::Attached(Box::new(own));
+        Arc::new(ContainerSpec { network, ..ContainerSpec::clone(&spec) })
+    }
+
+    /// The same for the target of a migration, which has these copies of its volumes.
+    pub(crate) fn spec_for_target(&self, vm: &ContainerVm, copies: &Copies) -> Arc<ContainerSpec> {
+        with_volumes(&self.spec_for_node(vm), |id| {
+            let mut volume = told(self.mountable(vm.endpoint(), id).ok()?);
+            if let VolumePlace::Disk { datastore, folder: _ } = &mut volume.place {
+                *datastore = copies.of_volume(id).unwrap_or(*datastore);
+            }
+            Some(volume)
+        })
+    }
+
+    /// Puts what its volumes ask of a place into the demand of a new container VM: hosts that reach them all,
+    /// and whose nodes know volumes.
+    pub(in crate::fleet) fn ask_for_volumes(
+        &self,
+        endpoint: EndpointId,
+        spec: &mut ContainerSpec,
+    ) -> Result<(), Rejection> {
+        if self.feature_level < FeatureLevel::VOLUMES {
+            return Ok(());
+        }
+        if self.feature_level >= FeatureLevel::DEVICES_AND_SUBPATHS
+            && spec.mounts().any(|mount| mount.is_device_or_subpath())
+        {
+            spec.demand.host_labels.insert(DEVICES_LABEL.to_owned(), KNOWN.to_owned());
+        }
+        for id in spec.mounted().into_keys() {
+            let volume = self.mountable(endpoint, id)?;
+            spec.demand.host_labels.insert(VOLUMES_LABEL.to_owned(), KNOWN.to_owned());
+            if let Some(datastore) = volume.datastore() {
+                // It is charged by itself.
+                let (name, datastore) = (volume.name.clone(), Some(datastore));
+                spec.demand.disks.push(DiskDemand { name, datastore, ..DiskDemand::default() });
+            }
+        }
+        let disks = spec.demand.disks.len();
+        if disks > Demand::DISKS_MAX {
+            let rule = format!("at most {} that are disks", Demand::DISKS_MAX);
+            return Err(invalid("number of volumes", &disks.to_string(), &rule));
+        }
+        Ok(())
+    }
+
+    /// Whether the container VM could hold its volumes from now on.
+    pub(in crate::fleet) fn check_volumes(&self, vm: &ContainerVm) -> Result<(), Rejection> {
+        if self.feature_level < FeatureLevel::VOLUMES {
+            return Ok(());
+        }
+        for id in vm.spec.mounted().into_keys() {
+            check_content(self.mountable(vm.endpoint(), id)?)?;
+        }
+        match self.volume_held(vm) {
+            None => Ok(()),
+            Some((volume, holder)) => {
+                let (volume, holder) = (volume.name.clone(), holder.name.clone());
+                Err(Rejection::VolumeHeld { volume, holder })
+            }
+        }
+    }
+
+    /// One that the endpoint's container VMs may name.
+    fn mountable(&self, endpoint: EndpointId, id: VolumeId) -> Result<&Volume, Rejection> {
+        let volume = self.volume(id).filter(|volume| {
+            volume.endpoint() == endpoint && volume.state != VolumeState::Removing
+        });
+        volume.ok_or(Rejection::NoSuchVolume(id))
+    }
+}
+
+impl Fleet {
+    /// A machine is about to open these disks. Each that it writes, or that is still to be made, gets the next
+    /// epoch; says whether there was any.
+    pub(in crate::fleet) fn open_volumes(&mut self, at: At, spec: &ContainerSpec) -> bool {
+        let incarnation = self.incarnation;
+        let mut any = false;
+        for (id, writes) in spec.mounted() {
+            let changes = self.volume(id).is_some_and(|volume| {
+                volume.datastore().is_some() && (writes || volume.state == VolumeState::Planned)
+            });
+            if changes {
+                self.change_volume(at, id, |volume| {
+                    volume.epoch = incarnation.epoch_after(volume.epoch);
+                });
+            }
+            any |= changes;
+        }
+        any
+    }
+
+    /// A process runs that has these volumes: their disks are there.
+    pub(in crate::fleet) fn volumes_made(&mut self, at: At, spec: &ContainerSpec) {
+        for id in spec.mounted().into_keys() {
+            if self.volume(id).is_some_and(|volume| volume.state == VolumeState::Planned) {
+                self.change_volume(at, id, |volume| volume.state = VolumeState::Ready);
+            }
+        }
+    }
+
+    /// Those that were made for a container go with it.
+    pub(in crate::fleet) fn remove_anonymous(&mut self, at: At, spec: &ContainerSpec) {
+        let keeps_named = self.feature_level >= FeatureLevel::NAMED_MOUNTS;
+        let goes = |it: &Volume| if keeps_named { spec.removes(it) } else { it.anonymous };
+        for id in spec.mounted().into_keys() {
+            if self.volume(id).is_some_and(goes) && self.volume_users(id).next().is_none() {
+                self.give_up_volume(at, id, false);
+            }
+        }
+    }
+
+    /// Takes back what a restored cell forgot of the volumes of a run that a node has. `runs`: its process
+    /// does, so that their disks are there.
+    pub(in crate::fleet) fn recall_volumes(&mut self, at: At, spec: &ContainerSpec, runs: bool) {
+        for mount in spec.mounts() {
+            if let Mount::Volume(VolumeMount { found: Some(found), .. }) = mount {
+                self.recall_volume(at, *found);
+            }
+        }
+        if runs {
+            self.volumes_made(at, spec);
+        }
+    }
+
+    fn recall_volume(&mut self, at: At, found: Volume) {
+        if !self.is_sound(&found) {
+            return;
+        }
+        // Earlier incarnations gave none above it.
+        let epoch = found.epoch.min(self.incarnation.first_epoch());
+        // It was kept and adopted after the backup: its disk is in use, and must not be deleted.
+        if self.volume(found.id).is_some_and(|volume| volume.state == VolumeState::Removing) {
+            self.give_up_volume(at, found.id, true);
+        }
+        if self.volumes.contains_key(&found.id) {
+            self.change_volume(at, found.id, |volume| {
+                volume.epoch = volume.epoch.max(epoch);
+                volume.size = volume.size.max(found.size);
+            });
+            return;
+        }
+        let (mut endpoint, mut labels) = (found.endpoint(), found.meta.labels.clone());
+        if endpoint != EndpointId::SYSTEM && !self.endpoints.contains_key(&endpoint) {
+            labels.insert(ORPHAN_OF.to_owned(), endpoint.to_string());
+            endpoint = EndpointId::SYSTEM;
+        }
+        let is_free = check_name(NameKind::Volume, &found.name).is_ok()
+            && !self.names.volumes.contains_key(&(endpoint, found.name.clone()));
+        let name = if is_free { found.name } else { format!("found-{}", found.id) };
+        let state = match found.state {
+            VolumeState::Planned => VolumeState::Planned,
+            VolumeState::Ready | VolumeState::Removing => VolumeState::Ready,
+        };
+        let meta = at.meta(endpoint, labels);
+        let (snapshots, backups) = (Vec::new(), BTreeMap::new());
+        let found = Volume { name, state, epoch, snapshots, backups, job: None, meta, ..found };
+        self.add_volume(at, found);
+    }
+}
+
+/// Where the disks of a container VM lie, its volumes' too, each datastore once, ascending; nowhere before its
+/// delta has a place.
+pub(in crate::fleet) fn datastores_of_vm(vm: &ContainerVm) -> Vec<DatastoreId> {
+    let Some(delta) = vm.datastore else { return Vec::new() };
+    let volumes = vm.spec.demand.disks.iter().filter_map(|disk| disk.datastore);
+    let mut all: Vec<DatastoreId> = volumes.chain([delta]).collect();
+    all.sort_unstable();
+    all.dedup();
+    all
+}
+
+/// The volume without what changes while it is mounted and is nothing to whoever does that.
+fn told(volume: &Volume) -> Volume {
+    let mut told = volume.clone();
+    told.snapshots = Vec::new();
+    told.backups = BTreeMap::new();
+    told.job = None;
+    told.meta.modified = told.meta.created;
+    told
+}
+
+/// The spec as the fleet keeps it, without what a node was told of its volumes.
+pub(in crate::fleet) fn without_volumes(spec: &Arc<ContainerSpec>) -> Arc<ContainerSpec> {
+    with_volumes(spec, |_| None)
+}
+
+/// The same spec, if it names no volume.
+fn with_volumes(
+    spec: &Arc<ContainerSpec>,
+    find: impl Fn(VolumeId) -> Option<Volume>,
+) -> Arc<ContainerSpec> {
+    if spec.mounted().is_empty() {
+        return Arc::clone(spec);
+    }
+    let told = spec.mounts().map(|mount| match mount {
+        Mount::Own(_) | Mount::Device(_) => mount.text(),
+        Mount::Volume(mount) => {
+            let found = find(mount.volume).map(Box::new);
+            Mount::Volume(VolumeMount { found, ..mount }).text()
+        }
+    });
+    let volumes = told.collect();
+    Arc::new(ContainerSpec { volumes, ..ContainerSpec::clone(spec) })
+}

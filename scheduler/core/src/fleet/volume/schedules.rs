@@ -1,0 +1,98 @@
+//! Schedules: which volumes of an endpoint have snapshots or backups made of them again and again.
+//!
+//! Does not: say what is due, or start it; the leader's replica does, with the same jobs that people start.
+
+use super::check_part;
+use crate::fleet::admit::invalid;
+use crate::fleet::rules::check_selector;
+use crate::fleet::{At, Fleet, hash};
+use berth_model::change::{Answer, Change};
+use berth_model::event::{Subject, What};
+use berth_model::volume::{MANUAL, SNAPSHOTS_MAX};
+use berth_model::{EndpointId, Rejection, VolumeSchedule};
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+
+const EVERY_MINUTES: RangeInclusive<u32> = 5..=366 * 24 * 60;
+const BACKUPS_MAX: u16 = 1000;
+
+impl Fleet {
+    pub fn volume_schedule(&self, endpoint: EndpointId, name: &str) -> Option<&VolumeSchedule> {
+        self.volume_schedules.get(&(endpoint, name.to_owned())).map(AsRef::as_ref)
+    }
+
+    /// Of all endpoints, each with its name.
+    pub fn volume_schedules(&self) -> impl Iterator<Item = (EndpointId, &str, &VolumeSchedule)> {
+        let schedules = self.volume_schedules.iter();
+        schedules.map(|((endpoint, name), schedule)| (*endpoint, name.as_str(), &**schedule))
+    }
+
+    /// Operators say what is made; `None` ends it, and what it made stays.
+    pub(in crate::fleet) fn set_volume_schedule(
+        &mut self,
+        at: At,
+        endpoint: EndpointId,
+        name: String,
+        schedule: Option<VolumeSchedule>,
+    ) -> Answer {
+        if at.endpoint != EndpointId::SYSTEM || !self.endpoints.contains_key(&endpoint) {
+            return Err(Rejection::NoSuchEndpoint);
+        }
+        if self.volume_schedule(endpoint, &name) == schedule.as_ref() {
+            return Ok(Change::Nothing);
+        }
+        if let Some(schedule) = &schedule {
+            // What it makes is named after it.
+            check_part("schedule name", &name)?;
+            if name == MANUAL {
+                let rule = "another name; what people make without one is called so";
+                return Err(invalid("schedule name", &name, rule));
+            }
+            check_schedule(schedule)?;
+        }
+        self.put_volume_schedule((endpoint, name), schedule);
+        self.tell(at, endpoint, Subject::Endpoint(endpoint), What::Changed);
+        Ok(Change::EndpointConfigured { endpoint })
+    }
+
+    /// Those of an endpoint that is no more.
+    pub(in crate::fleet) fn forget_volume_schedules(&mut self, endpoint: EndpointId) {
+        let own = self.volume_schedules().filter(|(owner, _, _)| *owner == endpoint);
+        let names: Vec<String> = own.map(|(_, name, _)| name.to_owned()).collect();
+        names.into_iter().for_each(|name| self.put_volume_schedule((endpoint, name), None));
+    }
+
+    fn put_volume_schedule(&mut self, key: (EndpointId, String), schedule: Option<VolumeSchedule>) {
+        let before = match schedule {
+            Some(schedule) => {
+                self.hash.add(hash::volume_schedule(&key, &schedule));
+                self.volume_schedules.insert(key.clone(), Arc::new(schedule))
+            }
+            None => self.volume_schedules.remove(&key),
+        };
+        if let Some(before) = before {
+            self.hash.take(hash::volume_schedule(&key, &before));
+        }
+    }
+}
+
+fn check_schedule(schedule: &VolumeSchedule) -> Result<(), Rejection> {
+    let VolumeSchedule { selector, every_minutes, keep, store } = schedule;
+    check_selector(selector)?;
+    if !EVERY_MINUTES.contains(every_minutes) {
+        let every = format!("{every_minutes} minutes");
+        return Err(invalid("time between two", &every, "5 minutes to 366 days"));
+    }
+    let most = match store {
+        Some(store) => {
+            check_part("backup store", store)?;
+            BACKUPS_MAX
+        }
+        // The next is taken before the oldest goes.
+        None => SNAPSHOTS_MAX as u16 - 1,
+    };
+    if !(1..=most).contains(keep) {
+        return Err(invalid("number to keep", &keep.to_string(), &format!("1 to {most}")));
+    }
+    Ok(())
+}

@@ -1,0 +1,110 @@
+//! The stores that endpoints have for volumes: under which label new ones go where.
+
+use super::{check_part, check_size};
+use crate::fleet::admit::invalid;
+use crate::fleet::{At, Fleet, hash};
+use berth_model::change::{Answer, Change};
+use berth_model::event::{Subject, What};
+use berth_model::volume::StorePlace;
+use berth_model::{Bytes, EndpointId, Rejection, VolumeStore};
+use std::sync::Arc;
+
+impl Fleet {
+    /// Where new volumes of the endpoint go under this label.
+    pub fn volume_store(&self, endpoint: EndpointId, label: &str) -> Option<&VolumeStore> {
+        self.volume_stores.get(&(endpoint, label.to_owned())).map(AsRef::as_ref)
+    }
+
+    /// The same of all its labels, in their order.
+    pub fn volume_stores(
+        &self,
+        endpoint: EndpointId,
+    ) -> impl Iterator<Item = (&str, &VolumeStore)> {
+        self.volume_stores
+            .range((endpoint, String::new())..)
+            .take_while(move |((owner, _), _)| *owner == endpoint)
+            .map(|((_, label), store)| (label.as_str(), &**store))
+    }
+
+    /// What the volumes of one of its stores are charged, snapshots included.
+    pub fn volume_store_usage(&self, endpoint: EndpointId, label: &str) -> Bytes {
+        let usage = self.indexes.store_usage.get(&(endpoint, label.to_owned()));
+        usage.copied().unwrap_or_default()
+    }
+
+    /// Operators say where the volumes of an endpoint go. Those that are there stay where they are.
+    pub(in crate::fleet) fn set_volume_store(
+        &mut self,
+        at: At,
+        endpoint: EndpointId,
+        label: String,
+        store: Option<VolumeStore>,
+    ) -> Answer {
+        if at.endpoint != EndpointId::SYSTEM || !self.endpoints.contains_key(&endpoint) {
+            return Err(Rejection::NoSuchEndpoint);
+        }
+        if self.volume_store(endpoint, &label) == store.as_ref() {
+            return Ok(Change::Nothing);
+        }
+        if let Some(store) = &store {
+            check_part("label of a volume store", &label)?;
+            self.check_store(store)?;
+        }
+        self.put_volume_store((endpoint, label), store);
+        self.tell(at, endpoint, Subject::Endpoint(endpoint), What::Changed);
+        Ok(Change::EndpointConfigured { endpoint })
+    }
+
+    /// Those of an endpoint that is no more.
+    pub(in crate::fleet) fn forget_volume_stores(&mut self, endpoint: EndpointId) {
+        let labels: Vec<String> =
+            self.volume_stores(endpoint).map(|(label, _)| label.to_owned()).collect();
+        labels.into_iter().for_each(|label| self.put_volume_store((endpoint, label), None));
+    }
+
+    fn put_volume_store(&mut self, key: (EndpointId, String), store: Option<VolumeStore>) {
+        let before = match store {
+            Some(store) => {
+                self.hash.add(hash::volume_store(&key, &store));
+                self.volume_stores.insert(key.clone(), Arc::new(store))
+            }
+            None => self.volume_stores.remove(&key),
+        };
+        if let Some(before) = before {
+            self.hash.take(hash::volume_store(&key, &before));
+        }
+    }
+
+    fn check_store(&self, store: &VolumeStore) -> Result<(), Rejection> {
+        let folder = match &store.place {
+            StorePlace::Datastore { datastore, folder } => {
+                if !self.datastores.contains_key(datastore) {
+                    return Err(Rejection::NoSuchDatastore(*datastore));
+                }
+                folder
+            }
+            StorePlace::Class { class, folder } => {
+                if class.is_empty() {
+                    return Err(invalid("class of datastores", class, "not empty"));
+                }
+                folder
+            }
+            StorePlace::Nfs(export) => {
+                if !export.path.starts_with('/') {
+                    return Err(invalid("NFS export", &export.path, "a path from the root"));
+                }
+                if export.minor > 2 {
+                    let minor = export.minor.to_string();
+                    return Err(invalid("minor version of NFS 4", &minor, "0, 1 or 2"));
+                }
+                if let Some(quota) = store.quota {
+                    let rule = "none for a store on NFS, whose server has quotas of its own";
+                    return Err(invalid("quota of a volume store", &quota.to_string(), rule));
+                }
+                return Ok(());
+            }
+        };
+        check_part("folder of volumes", folder)?;
+        check_size(store.capacity)
+    }
+}

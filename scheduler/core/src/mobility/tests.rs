@@ -1,0 +1,266 @@
+//! The planner against a cell whose nodes do at once what they are told.
+
+mod balancing;
+
+use super::*;
+use crate::fleet::testing::*;
+use berth_model::command::NewRule;
+use berth_model::mobility::{Cause, Manner, Migration, Obstacle};
+use berth_model::placement::rule::HostSelector;
+use berth_model::{CommandBody, Rejection, RuleKind, RuleSpec, Scope, Strength};
+
+const APART: RuleKind = RuleKind::Apart { scope: Scope::Host, unless_same: None };
+const TOGETHER: RuleKind = RuleKind::Together { scope: Scope::Host };
+
+struct World {
+    cell: Cell,
+    mover: Mover,
+    usage: Usage,
+    /// Live migrations to this host fail.
+    broken: Option<u8>,
+    /// Most that were under way at a time.
+    most_open: usize,
+}
+
+impl World {
+    /// Container VMs from 1 on: on which host, under which labels.
+    fn new(hosts: u8, vms: &[(u8, &str)]) -> World {
+        let mut cell = Cell::mobile(hosts);
+        for (n, (host, labels)) in (1..).zip(vms) {
+            cell.run_under(n, *host, labels);
+        }
+        cell.time += 60_000;
+        World { cell, mover: Mover::default(), usage: Usage::default(), broken: None, most_open: 0 }
+    }
+
+    fn apply(&mut self, body: CommandBody) {
+        self.cell.apply(body).unwrap();
+    }
+
+    fn now(&self) -> Timestamp {
+        Timestamp(self.cell.time)
+    }
+
+    fn pass(&mut self, seconds: u64) {
+        for _ in 0..seconds {
+            self.cell.time += 1000;
+            for proposal in self.mover.plan(&self.cell.fleet, &self.usage, self.now()) {
+                self.cell.apply_as_system(proposal.command()).unwrap();
+            }
+            let open: Vec<Migration> = self.cell.fleet.migrations().cloned().collect();
+            self.most_open = self.most_open.max(open.len());
+            open.iter().for_each(|migration| self.settle(migration));
+        }
+    }
+
+    fn settle(&mut self, migration: &Migration) {
+        let Migration { container, from, to, epoch, manner, .. } = *migration;
+        let (n, from, to) = (container.as_bytes()[0], from.as_bytes()[0], to.as_bytes()[0]);
+        match manner {
+            Manner::Live if self.broken == Some(to) => self.cell.stayed(n, from),
+            Manner::Live => self.cell.moved(n, to),
+            Manner::Cold => {
+                self.cell.exited(n, from, epoch, 143);
+                self.cell.started(n, to, epoch.next())
+            }
+        };
+    }
+
+    fn hosts(&self) -> Vec<u8> {
+        self.cell
+            .fleet
+            .containers()
+            .filter_map(|vm| self.cell.host_of(vm.id.as_bytes()[0]))
+            .collect()
+    }
+
+    fn causes(&self) -> Vec<Cause> {
+        self.cell.fleet.ended_migrations().map(|one| one.reason.cause).collect()
+    }
+
+    fn left(&self, host: u8) -> Vec<Leaving> {
+        let status = drain_status(&self.cell.fleet, host_id(host), self.now()).unwrap();
+        status.left.into_iter().map(|(_, leaving)| leaving).collect()
+    }
+}
+
+fn drain(host: u8) -> CommandBody {
+    CommandBody::DrainHost { host: host_id(host) }
+}
+
+fn maintenance(host: u8, maintenance: bool) -> CommandBody {
+    CommandBody::SetMaintenance { host: host_id(host), maintenance }
+}
+
+fn prefer(labels: &str, host: u8) -> CommandBody {
+    let within = HostSelector { names: [format!("host-{host}")].into(), ..HostSelector::default() };
+    let CommandBody::CreateRule(new) = rule(9, labels, RuleKind::Hosts { within, not: false })
+    else {
+        unreachable!("a rule");
+    };
+    let spec = RuleSpec { strength: Strength::Preferred { weight: 10 }, ..new.spec.clone() };
+    CommandBody::CreateRule(Box::new(NewRule { spec, ..*new }))
+}
+
+fn held(leaving: &Leaving) -> &Obstacle {
+    let Leaving::Held(Rejection::Immovable { why, .. }) = leaving else { panic!("{leaving:?}") };
+    why
+}
+
+#[test]
+fn a_drain_empties_a_host_within_limits_even_if_disarmed_and_maintenance_moves_nothing() {
+    let mut world = World::new(3, &[(1, ""); 4]);
+    world.cell.change_availability(|policy| policy.armed = false);
+    world.apply(maintenance(1, true));
+    world.pass(5);
+    assert_eq!(world.causes(), []);
+    world.apply(drain(1));
+    assert!(world.left(1).iter().all(|leaving| matches!(leaving, Leaving::Next(_))));
+    world.pass(2);
+    assert_eq!((world.hosts(), world.most_open, world.left(1)), (vec![2, 3, 2, 3], 2, Vec::new()));
+}
+
+#[test]
+fn a_drain_names_what_holds_each_and_goes_on_when_there_is_room() {
+    let full = [(2, ""); 4];
+    let mut world =
+        World::new(2, &[&[(1, "berth.ha.move=never"), (1, ""), (1, "")], &full[..]].concat());
+    world.apply(CommandBody::PauseContainer { id: vm_id(2), paused: true });
+    world.apply(drain(1));
+    world.pass(10);
+    let left = world.left(1);
+    assert_eq!([held(&left[0]), held(&left[1])], [&Obstacle::Never, &Obstacle::Paused]);
+    assert!(held(&left[2]).to_string().contains("1 refused by capacity"), "{left:?}");
+    world.cell.exited(4, 2, berth_model::Epoch(1), 0);
+    world.pass(40);
+    assert_eq!(world.hosts()[..3], [1, 1, 2]);
+}
+
+#[test]
+fn what_cannot_go_live_goes_cold_in_a_drain_and_only_if_no_host_takes_it_live() {
+    let mut world = World::new(2, &[(1, ""), (1, ""), (2, ""), (2, ""), (2, "")]);
+    world.cell.host(3, storing(3, &[100]));
+    world.apply(drain(1));
+    world.pass(3);
+    let manners: Vec<_> = world.cell.fleet.ended_migrations().map(|one| one.manner).collect();
+    assert_eq!((manners, &world.hosts()[..2]), (vec![Manner::Live, Manner::Cold], &[2, 3][..]));
+    world.apply(prefer("", 1));
+    world.apply(maintenance(1, false));
+    world.pass(60);
+    assert_eq!(world.hosts()[..2], [1, 3], "nothing is stopped for a preference");
+}
+
+#[test]
+fn after_a_failure_it_backs_off_for_longer_each_time_and_tries_another_host() {
+    let mut world = World::new(2, &[(1, "")]);
+    world.broken = Some(2);
+    world.apply(drain(1));
+    world.pass(60);
+    assert_eq!(world.causes().len(), 3, "at once, after 10 s, after 20 s more");
+    assert!(matches!(&world.left(1)[0], Leaving::Failed { why, .. } if why == "the link broke"));
+    world.cell.host(3, Cell::mobile_facts(3));
+    // Another leader.
+    world.mover = Mover::default();
+    world.pass(5);
+    assert_eq!(world.hosts(), [1]);
+    world.pass(20);
+    assert_eq!(world.hosts(), [3]);
+}
+
+#[test]
+fn what_left_for_a_maintenance_returns_if_the_policy_says_so_and_nobody_moved_it_since() {
+    for move_back in [false, true] {
+        let mut world = World::new(3, &[(1, ""), (1, "berth.ha.move=cold"), (1, "")]);
+        world.cell.change_availability(|policy| policy.move_back = move_back);
+        world.apply(drain(1));
+        world.pass(5);
+        assert_eq!(world.hosts(), [2, 3, 2]);
+        world.apply(migrate(&[(3, 3)], Manner::Live));
+        world.pass(1);
+        world.apply(maintenance(1, false));
+        world.pass(5);
+        assert_eq!(world.hosts(), if move_back { [1, 1, 3] } else { [2, 3, 3] });
+        assert_eq!(world.cell.fleet.homes().count(), 0);
+    }
+}
+
+#[test]
+fn rules_that_came_later_are_repaired_with_few_moves_once_the_cluster_is_armed() {
+    let [a, b] = ["with=a", "with=b"];
+    let vms = [(1, "with=a,far=x"), (3, a), (1, a), (1, "with=b,far=x"), (2, b), (1, b)];
+    let mut world = World::new(3, &vms);
+    world.cell.change_availability(|policy| policy.armed = false);
+    world.apply(rule(1, a, TOGETHER));
+    world.apply(rule(2, b, TOGETHER));
+    world.apply(rule(3, "far=x", APART));
+    world.pass(10);
+    assert_eq!(world.causes(), []);
+    world.cell.change_availability(|policy| policy.armed = true);
+    world.pass(60);
+    assert_eq!(
+        (world.cell.fleet.broken_rules(), world.causes()),
+        (Vec::new(), vec![Cause::Rule; 3])
+    );
+}
+
+#[test]
+fn of_two_that_are_to_be_apart_one_moves_and_of_too_many_as_many_as_help() {
+    let mut world = World::new(2, &[(1, "app=a"); 3]);
+    world.apply(rule(1, "app=a", APART));
+    world.pass(120);
+    assert_eq!(world.hosts(), [2, 1, 1]);
+}
+
+#[test]
+fn one_fails_back_with_its_companions_to_a_preferred_host_that_has_been_there_for_a_while() {
+    let vms = [(2, "app=a,home=x"), (2, "app=a"), (2, "home=x,berth.ha.failback=false")];
+    let mut world = World::new(3, &vms);
+    world.apply(CommandBody::HostSilent { host: host_id(1) });
+    world.apply(rule(1, "app=a", TOGETHER));
+    world.apply(prefer("home=x", 1));
+    world.pass(100);
+    world.cell.host(1, Cell::mobile_facts(1));
+    world.pass(9);
+    assert_eq!(world.causes(), []);
+    world.pass(11);
+    assert_eq!((world.hosts(), world.causes()), (vec![1, 1, 2], vec![Cause::MoveBack; 2]));
+}
+
+#[test]
+fn an_operator_who_names_one_gets_the_best_host_for_it_and_its_companions() {
+    let vms = [(1, "app=db,berth.ha.move=never"), (1, "app=web,berth.ha.move=cold"), (2, "")];
+    let mut world = World::new(3, &vms);
+    world.apply(rule(
+        1,
+        "app=web",
+        RuleKind::Near { scope: Scope::Host, with: selector("app=db") },
+    ));
+    let ask = |world: &World, n, to: Option<u8>, cold| {
+        let moves = moves_for(&world.cell.fleet, vm_id(n), to.map(host_id), cold);
+        let told = |one: &berth_model::mobility::Move| (one.to.as_bytes()[0], one.manner);
+        moves.map(|moves| moves.iter().map(told).collect::<Vec<_>>()).map_err(|no| no.to_string())
+    };
+    assert_eq!(ask(&world, 1, None, false), Ok(vec![(3, Manner::Live), (3, Manner::Cold)]));
+    assert_eq!(ask(&world, 2, Some(2), true), Ok(vec![(2, Manner::Cold); 2]));
+    let there = "container vm-3 cannot be moved: it is on host-2 already";
+    assert_eq!(ask(&world, 3, Some(2), false), Err(there.to_owned()));
+    world.apply(maintenance(1, true));
+    world.apply(maintenance(3, true));
+    assert!(ask(&world, 3, None, false).unwrap_err().contains("2 refused by availability"));
+}
+
+#[test]
+fn those_that_are_kept_in_one_rack_leave_it_together_when_a_drain_leaves_them_no_room_there() {
+    let mut world = World::new(4, &[(1, "app=a"), (2, "app=a")]);
+    for (host, rack) in [(1, "a"), (2, "a"), (3, "b"), (4, "b")] {
+        let mut facts = Cell::mobile_facts(host);
+        facts.supply.domain = vec![("rack".to_owned(), rack.to_owned())];
+        world.cell.host(host, facts);
+    }
+    world.apply(rule(1, "app=a", RuleKind::Together { scope: Scope::Domain("rack".to_owned()) }));
+    world.apply(rule(2, "app=a", APART));
+    world.cell.change_availability(|policy| policy.migration.per_cluster = 1);
+    world.apply(drain(1));
+    world.pass(2);
+    assert_eq!((world.hosts(), world.most_open), (vec![3, 4], 2));
+}

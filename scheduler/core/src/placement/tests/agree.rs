@@ -1,0 +1,306 @@
+//! The mirror against the plain scan: random fleets, rules and operations, decisions on their way
+//! and committed. Whatever the one answers, the other does.
+
+mod drawing;
+
+use super::super::keeping::Keeping;
+use super::super::{Ask, Delta, Guides, Load, Mirror, Ticket, datastore, scan};
+use crate::fleet::Fleet;
+use crate::fleet::testing::*;
+use berth_model::change::Change;
+use berth_model::cluster::{ClusterPolicy, Strategy as Plan};
+use berth_model::command::{Command, CommandBody, NewRule, Planned, Reserve, ReserveItem};
+use berth_model::endpoint::Quota;
+use berth_model::placement::reservation::{Place, PlacementWish};
+use berth_model::placement::rule::RuleSpec;
+use berth_model::{
+    ClusterId, DatastoreId, EndpointId, HostFacts, ReservationId, RuleId, Timestamp,
+};
+use drawing::{host, rule, step};
+use proptest::prelude::*;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+const THIRD: ClusterId = ClusterId::from_bytes([3; 16]);
+const CLUSTERS: [&str; 3] = ["main", "side", "third"];
+
+/// What is done between two questions.
+#[derive(Clone, Debug)]
+enum Step {
+    Host(u8, Box<HostFacts>),
+    Silent(u8),
+    Maintenance(u8, bool),
+    Rule(u8, RuleSpec),
+    Forget(u8),
+    Policy(u8, ClusterPolicy),
+    Quota(Quota),
+    /// Decided, and on its way.
+    Take(PlacementWish),
+    TakeDatastore(PlacementWish),
+    /// All that is on its way is committed.
+    Commit,
+    /// All that is on its way is dropped.
+    Drop,
+    Release(u8),
+    Ask(PlacementWish),
+}
+
+/// The fleet, the mirror of it, and the fleet as it will be when all that is on its way has come.
+struct World {
+    fleet: Fleet,
+    ahead: Fleet,
+    index: u64,
+    mirror: Mirror,
+    tickets: Vec<Ticket>,
+    /// Those that are on their way, for when they are committed.
+    coming: Vec<CommandBody>,
+    reservations: u8,
+}
+
+fn apply(fleet: &mut Fleet, index: u64, body: CommandBody) -> Result<Change, String> {
+    let command = Command { ..command(EndpointId::SYSTEM, body) };
+    let answer = fleet.apply(index, Timestamp(1_000_000 + index), command);
+    answer.map_err(|rejection| rejection.to_string())
+}
+
+impl World {
+    /// Of a cell as one begins now, or as the first release has it.
+    fn new(now: bool) -> World {
+        let mut fleet = Fleet::default();
+        apply(&mut fleet, 1, if now { found_cell() } else { bootstrap() }).unwrap();
+        let policy = ClusterPolicy { strategy: Plan::Pack, ..ClusterPolicy::default() };
+        let third = CommandBody::CreateCluster { id: THIRD, name: "third".to_owned(), policy };
+        apply(&mut fleet, 2, third).unwrap();
+        World {
+            ahead: fleet.clone(),
+            mirror: Mirror::new(Arc::new(fleet.clone())),
+            fleet,
+            index: 2,
+            tickets: Vec::new(),
+            coming: Vec::new(),
+            reservations: 0,
+        }
+    }
+
+    /// To the fleet, at once; what is on its way comes after it.
+    fn change(&mut self, body: CommandBody) {
+        self.index += 1;
+        if apply(&mut self.fleet, self.index, body).is_err() {
+            return;
+        }
+        self.mirror.sync(&Arc::new(self.fleet.clone()));
+        self.look_ahead();
+    }
+
+    /// Forgets what can not come any more, as one whose command was refused would.
+    fn look_ahead(&mut self) {
+        self.ahead = self.fleet.clone();
+        let mut all = true;
+        for body in &self.coming {
+            all &= is_taken(&apply(&mut self.ahead, self.index, body.clone()));
+        }
+        if !all {
+            self.drop_coming();
+        }
+    }
+
+    fn drop_coming(&mut self) {
+        self.coming.clear();
+        for ticket in self.tickets.drain(..) {
+            self.mirror.settle(ticket);
+        }
+        self.mirror.sync(&Arc::new(self.fleet.clone()));
+        self.ahead = self.fleet.clone();
+    }
+
+    fn commit(&mut self) {
+        for body in std::mem::take(&mut self.coming) {
+            self.index += 1;
+            let answer = apply(&mut self.fleet, self.index, body);
+            assert!(is_taken(&answer), "{answer:?}");
+        }
+        for ticket in self.tickets.drain(..) {
+            self.mirror.settle(ticket);
+        }
+        self.mirror.sync(&Arc::new(self.fleet.clone()));
+        self.ahead = self.fleet.clone();
+    }
+
+    fn take(&mut self, wish: PlacementWish) -> Result<(), TestCaseError> {
+        let id = ReservationId::from_bytes([self.reservations + 1; 16]);
+        let ask = Ask::hold(ENDPOINT, &wish).with_id(id.as_bytes());
+        let Some(place) = self.check(&ask)? else { return Ok(()) };
+        if wish.demand.datastore.is_some_and(|id| self.fleet.datastore(id).is_none()) {
+            return Ok(());
+        }
+        self.tickets.push(self.mirror.take(&ask, &place));
+        self.reservations += 1;
+        let body = reserve(self.reservations, &wish, place);
+        self.index += 1;
+        let answer = apply(&mut self.ahead, self.index, body.clone());
+        prop_assert!(is_taken(&answer), "{answer:?} for {body:?}");
+        self.coming.push(body);
+        Ok(())
+    }
+
+    /// Only the mirror knows of it; it is given back at once.
+    fn take_datastore(&mut self, wish: &PlacementWish) -> Result<(), TestCaseError> {
+        let image = BTreeSet::from([store_id(100), store_id(101)]);
+        let ask = Ask::create(ENDPOINT, &wish.demand, &wish.labels, Some(&image));
+        let Some(datastore) = self.mirror.decide_datastore(&ask) else { return Ok(()) };
+        let ticket = self.mirror.take_datastore(&ask, datastore);
+        self.mirror.settle(ticket);
+        self.mirror.sync(&Arc::new(self.fleet.clone()));
+        Ok(())
+    }
+
+    /// Mirror and scan give one answer, which the filters admit.
+    fn check(&mut self, ask: &Ask<'_>) -> Result<Option<Place>, TestCaseError> {
+        let found = self.mirror.decide(ask);
+        let expected = scan::decide(&self.ahead, self.mirror.guides(), ask);
+        prop_assert_eq!(&found, &expected, "{:?}", ask);
+        let matched = ask.matched(&self.ahead);
+        let wish = ask.wish(&matched);
+        let mut keeping =
+            if ask.is_under_admission() { Keeping::of(&self.ahead) } else { Keeping::default() };
+        let any = self.ahead.hosts().any(|host| {
+            let Some(chosen) = datastore::choose(&self.ahead, host, ask, &matched) else {
+                return false;
+            };
+            let overhead = host.facts.vm_overhead;
+            let newcomer = ask.newcomer(overhead, chosen.delta, &chosen.disks);
+            self.ahead.admit(host, &wish).is_ok()
+                && keeping.admit(&self.ahead, host, &newcomer).is_ok()
+        });
+        prop_assert_eq!(found.is_some(), any);
+        Ok(found)
+    }
+
+    fn ask_all_ways(&mut self, wish: &PlacementWish) -> Result<(), TestCaseError> {
+        let image = BTreeSet::from([store_id(100), store_id(102)]);
+        self.check(&Ask::hold(ENDPOINT, wish))?;
+        self.check(&Ask::hold(OTHER_ENDPOINT, wish))?;
+        let PlacementWish { demand, labels } = wish;
+        let start = Ask::start(ENDPOINT, demand, labels, Some(&image), store_id(100));
+        self.check(&start)?;
+        self.check(&Ask { recovers: true, ..start })?;
+        self.check(&Ask::start(ENDPOINT, demand, labels, None, store_id(101)))?;
+        self.check(&Ask::run(ENDPOINT, demand, labels, Some(&image)))?;
+        let create = Ask::create(ENDPOINT, demand, labels, Some(&image));
+        self.check(&create)?;
+        self.check_datastore(&create)?;
+        self.check_datastore(&Ask { image: None, delta: Delta::Anywhere, ..create })
+    }
+
+    fn check_datastore(&mut self, ask: &Ask<'_>) -> Result<(), TestCaseError> {
+        let found: Option<DatastoreId> = self.mirror.decide_datastore(ask);
+        prop_assert_eq!(found, scan::decide_datastore(&self.ahead, ask), "{:?}", ask);
+        prop_assert_eq!(ask.load, Load::Ever);
+        Ok(())
+    }
+}
+
+fn is_taken(answer: &Result<Change, String>) -> bool {
+    match answer {
+        Ok(Change::Reserved { items }) => items.iter().all(Result::is_ok),
+        Ok(_) | Err(_) => false,
+    }
+}
+
+pub(super) fn reserve(n: u8, wish: &PlacementWish, place: Place) -> CommandBody {
+    CommandBody::Reserve(Box::new(Reserve {
+        planned: Planned::default(),
+        wishes: vec![Arc::new(wish.clone())],
+        items: vec![ReserveItem {
+            id: ReservationId::from_bytes([n; 16]),
+            wish: 0,
+            endpoint: ENDPOINT,
+            place,
+            hold_ms: None,
+            victims: Vec::new(),
+        }],
+        gang: None,
+    }))
+}
+
+fn run(world: &mut World, step: Step) -> Result<(), TestCaseError> {
+    match step {
+        Step::Host(n, facts) => world.change(CommandBody::HostSeen { host: host_id(n), facts }),
+        Step::Silent(n) => world.change(CommandBody::HostSilent { host: host_id(n) }),
+        Step::Maintenance(n, maintenance) => {
+            world.change(CommandBody::SetMaintenance { host: host_id(n), maintenance });
+        }
+        Step::Rule(n, spec) => {
+            let id = RuleId::from_bytes([n; 16]);
+            if world.fleet.rule(id).is_some() {
+                world.change(CommandBody::ReplaceRule { id, spec });
+            } else {
+                let (name, labels) = (format!("rule-{n}"), BTreeMap::new());
+                world.change(CommandBody::CreateRule(Box::new(NewRule { id, name, spec, labels })));
+            }
+        }
+        Step::Forget(n) => {
+            world.change(CommandBody::RemoveRule { id: RuleId::from_bytes([n; 16]) })
+        }
+        Step::Policy(n, policy) => {
+            let cluster = ClusterId::from_bytes([n; 16]);
+            world.change(CommandBody::SetPolicy { cluster, policy });
+        }
+        Step::Quota(quota) => world.change(CommandBody::ConfigureEndpoint {
+            id: ENDPOINT,
+            defaults: Default::default(),
+            quota,
+        }),
+        Step::Take(wish) => world.take(wish)?,
+        Step::TakeDatastore(wish) => world.take_datastore(&wish)?,
+        Step::Commit => world.commit(),
+        Step::Drop => world.drop_coming(),
+        Step::Release(n) => {
+            let ids = vec![ReservationId::from_bytes([n; 16])];
+            world.change(CommandBody::Release { ids });
+        }
+        Step::Ask(wish) => world.ask_all_ways(&wish)?,
+    }
+    Ok(())
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(192))]
+
+    #[test]
+    fn the_mirror_answers_as_the_plain_scan_does(
+        hosts in prop::collection::vec(host(), 1..10),
+        rules in prop::collection::vec(rule(), 0..4),
+        steps in prop::collection::vec(step(), 1..60),
+        now in any::<bool>(),
+    ) {
+        let mut world = World::new(now);
+        for (n, facts) in hosts {
+            run(&mut world, Step::Host(n, facts))?;
+        }
+        for (n, rule) in (1..).zip(rules) {
+            run(&mut world, Step::Rule(n, rule))?;
+        }
+        for step in steps {
+            run(&mut world, step)?;
+        }
+    }
+}
+
+/// As many as fit are placed by both, one after the other, and the mirror's count says so before.
+#[test]
+fn room_for_more_is_what_then_fits() {
+    let mut cell = Cell::shared(5);
+    let wish = PlacementWish { demand: demand(), labels: BTreeMap::new() };
+    let ask = Ask::hold(ENDPOINT, &wish);
+    let mut mirror = Mirror::new(Arc::new(cell.fleet.clone()));
+    let room = mirror.room_for(&ask, 1000);
+    let guides = Guides::learn(&cell.fleet);
+    let mut placed = 0;
+    while let Some(place) = scan::decide(&cell.fleet, &guides, &ask) {
+        placed += 1;
+        cell.apply(reserve(placed, &wish, place)).unwrap();
+    }
+    assert_eq!(room, u64::from(placed));
+    assert_eq!(mirror.room_for(&ask, 3), 3);
+}
