@@ -8,13 +8,13 @@ use std::io;
 
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {
-    #[error("no scheduler is named; give the address of one")]
+    #[error("no scheduler address is set; specify one")]
     NoServer,
-    #[error("`{0}` is not an address of a scheduler; write it as http://address:port")]
+    #[error("`{0}` is not a scheduler address; use the form http://address:port")]
     Address(String),
-    #[error("{0} speaks TLS; name the certificate of the cell's authority")]
+    #[error("{0} uses TLS; specify the cell's CA certificate")]
     AuthorityNeeded(String),
-    #[error("a token would travel to {0} for all to read; write the address as https://")]
+    #[error("the token would be sent to {0} unencrypted; use an https:// address")]
     TokenInTheClear(String),
     #[error("the HTTP client could not be set up")]
     Setup(#[source] reqwest::Error),
@@ -26,26 +26,27 @@ pub enum ClientError {
         #[source]
         source: reqwest::Error,
     },
-    #[error("{0} does not answer; is the scheduler stuck?")]
+    #[error("{0} does not respond; is the scheduler stuck?")]
     Silent(String),
-    #[error("{server} refuses the certificate that it was shown; ask an admin for another")]
+    #[error("{server} rejected the client certificate; ask an admin for a new one")]
     CertificateRefused {
         server: String,
         #[source]
         source: rustls::Error,
     },
-    #[error("the answer was cut off")]
+    #[error("the response was cut off")]
     Answer(#[source] reqwest::Error),
-    #[error("the answer is longer than {} MiB; is this a scheduler?", MAX_LENGTH >> 20)]
+    #[error("the response is larger than {} MiB; is this a scheduler?", MAX_LENGTH >> 20)]
     TooLong,
-    #[error("the answer is not what this client understands; are the versions the same?")]
+    #[error("cannot parse the response; check that the client and the scheduler have the same \
+             version")]
     Content(#[source] serde_json::Error),
-    #[error("the stream of events ended; open it again")]
+    #[error("the event stream ended; open it again")]
     StreamEnded,
     /// The API says no, and why.
     #[error("{}", .0.detail)]
     Problem(Box<ProblemView>),
-    #[error("the answer was {status}: {body}")]
+    #[error("the server responded with status {status}: {body}")]
     Status { status: u16, body: String },
 }
 

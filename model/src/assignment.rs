@@ -73,9 +73,9 @@ pub struct AssignmentUpdate {
 /// for the whole.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum UpdateError {
-    #[error("generation {offered:?} is older than {held:?}, which is already obeyed")]
+    #[error("generation {offered:?} is older than {held:?}, which is already applied")]
     Older { held: Generation, offered: Generation },
-    #[error("update starts from generation {base:?}, but {held:?} is held")]
+    #[error("the update is based on generation {base:?}, but the node has {held:?}")]
     OtherBase { held: Generation, base: Generation },
     #[error("digest of generation {0:?} does not match its content")]
     Digest(Generation),

@@ -153,10 +153,10 @@ impl Refusal {
 impl fmt::Display for Refusal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Refusal::Silent => f.write_str("its node is silent"),
-            Refusal::Maintenance => f.write_str("it is in maintenance"),
-            Refusal::OtherCluster => f.write_str("it is in another cluster"),
-            Refusal::OtherHost => f.write_str("another host is asked for"),
+            Refusal::Silent => f.write_str("the host is unresponsive"),
+            Refusal::Maintenance => f.write_str("the host is in maintenance"),
+            Refusal::OtherCluster => f.write_str("the host is in another cluster"),
+            Refusal::OtherHost => f.write_str("the request is pinned to another host"),
             Refusal::CpuShort { needed, free } => {
                 write!(f, "{needed} needed, {free} free")
             }
@@ -167,39 +167,42 @@ impl fmt::Display for Refusal {
                 write!(f, "{} of disk needed, {free} free", needed.rounded_up())
             }
             Refusal::DatastoreUnreachable { datastore } => {
-                write!(f, "it does not reach {datastore}")
+                write!(f, "the host cannot reach {datastore}")
             }
-            Refusal::NoDatastore => f.write_str("it reaches no datastore"),
+            Refusal::NoDatastore => f.write_str("the host cannot reach any datastore"),
             Refusal::ImageUnreachable => {
-                f.write_str("it reaches no datastore that holds the image")
+                f.write_str("the host cannot reach a datastore that has the image")
             }
             Refusal::LabelMissing { name, value } => {
-                write!(f, "it has no label {name}={value}")
+                write!(f, "the host has no label {name}={value}")
             }
             Refusal::RuleBroken { name, kind, .. } => {
-                write!(f, "rule {name} ({kind}) would be broken")
+                write!(f, "rule {name} ({kind}) would be violated")
             }
             Refusal::ReservationShort { needed, free } => {
                 let needed = needed.rounded_up();
-                write!(f, "{needed} of reserved memory needed, {free} not reserved yet")
+                write!(f, "{needed} of reserved memory needed, {free} unreserved")
             }
             Refusal::ResourceShort { name, needed, free } => {
                 write!(f, "{needed} of {name} needed, {free} free")
             }
             Refusal::NumaShort { needed, fitting } => {
-                write!(f, "{needed} NUMA nodes with enough left needed, {fitting} there")
+                write!(f, "{needed} NUMA nodes with enough free capacity needed, {fitting} \
+                           available")
             }
-            Refusal::NoShares => f.write_str("its node cannot weigh container VMs (no cgroups)"),
-            Refusal::NetworkUnreachable { network } => write!(f, "it does not reach {network}"),
+            Refusal::NoShares => f.write_str("the host cannot apply CPU or memory shares (no \
+                cgroups)"),
+            Refusal::NetworkUnreachable { network } => write!(f, "the host cannot reach network \
+                {network}"),
             Refusal::NoSuchDatastore { disk } => {
-                write!(f, "it reaches no datastore that suits the {disk} disk")
+                write!(f, "the host cannot reach a suitable datastore for the {disk} disk")
             }
             Refusal::QuotaExceeded { what, limit, used, needed } => {
                 let [used, needed] = [used, needed].map(|amount| what.amount(*amount));
                 let limit = what.limit(*limit);
-                write!(f, "the endpoint may hold {limit}: {used} held, {needed} asked for")
+                write!(f, "the endpoint's quota is {limit}: {used} in use, {needed} requested")
             }
-            Refusal::FailoverHost => f.write_str("it is kept for the loss of another host"),
+            Refusal::FailoverHost => f.write_str("the host is reserved for failover"),
             Refusal::FailoverShort { kept, .. } => f.write_str(kept),
         }
     }
@@ -243,7 +246,7 @@ impl fmt::Display for Explanation {
         if let Some(relaxation) = &self.relaxation {
             write!(f, "; it would fit with {relaxation}")?;
         } else if let Some((_, refusal)) = self.hosts.first() {
-            write!(f, "; the first: {refusal}")?;
+            write!(f, "; first reason: {refusal}")?;
         }
         Ok(())
     }
@@ -292,7 +295,7 @@ impl fmt::Display for Relaxation {
             Relaxation::AnyHost => f.write_str("any host allowed"),
             Relaxation::AnyCluster => f.write_str("any cluster allowed"),
             Relaxation::AnyDatastore => f.write_str("any datastore allowed"),
-            Relaxation::WithoutRule(name) => write!(f, "no rule {name}"),
+            Relaxation::WithoutRule(name) => write!(f, "rule {name} removed"),
             Relaxation::OneMoreHost { domain } if domain.is_empty() => f.write_str("one more host"),
             Relaxation::OneMoreHost { domain } => write!(f, "one more host in {domain}"),
             Relaxation::LessReserved(amount) => {
@@ -300,12 +303,14 @@ impl fmt::Display for Relaxation {
             }
             Relaxation::LessResource { name, amount } => write!(f, "{amount} less of {name}"),
             Relaxation::AnyNuma => f.write_str("no NUMA binding"),
-            Relaxation::WithoutNetwork(name) => write!(f, "no network {name}"),
-            Relaxation::WithoutLabel { name } => write!(f, "no demand for host label {name}"),
+            Relaxation::WithoutNetwork(name) => write!(f, "network {name} removed from the \
+                request"),
+            Relaxation::WithoutLabel { name } => write!(f, "host label {name} removed from the \
+                request"),
             Relaxation::LargerQuota { what, amount } => {
-                write!(f, "a quota of {} more", what.limit(*amount))
+                write!(f, "the quota raised by {}", what.limit(*amount))
             }
-            Relaxation::WithoutAdmission => f.write_str("no capacity kept for the loss of a host"),
+            Relaxation::WithoutAdmission => f.write_str("no capacity reserved for failover"),
         }
     }
 }
@@ -321,9 +326,9 @@ mod tests {
         assert_eq!(Relaxation::LessDisk(cut).to_string(), "6.4 GiB less disk");
         assert_eq!(Relaxation::LessReserved(cut).to_string(), "6.4 GiB less reserved memory");
         let quota = |what, amount| Relaxation::LargerQuota { what, amount }.to_string();
-        assert_eq!(quota(QuotaKind::Memory, cut.0), "a quota of 6.4 GiB of memory more");
-        assert_eq!(quota(QuotaKind::Cpu, 500), "a quota of 0.500 cpu more");
-        assert_eq!(quota(QuotaKind::Containers, 1), "a quota of 1 container VM more");
+        assert_eq!(quota(QuotaKind::Memory, cut.0), "the quota raised by 6.4 GiB of memory");
+        assert_eq!(quota(QuotaKind::Cpu, 500), "the quota raised by 0.500 cpu");
+        assert_eq!(quota(QuotaKind::Containers, 1), "the quota raised by 1 container VM");
     }
 
     #[test]
@@ -336,7 +341,7 @@ mod tests {
             used: Bytes::gib(1).0,
             needed: Bytes::mib(1536).0,
         };
-        let told = "the endpoint may hold 2 GiB of memory: 1 GiB held, 1.5 GiB asked for";
+        let told = "the endpoint's quota is 2 GiB of memory: 1 GiB in use, 1.5 GiB requested";
         assert_eq!(refusal.to_string(), told);
     }
 }

@@ -110,50 +110,54 @@ pub struct Shutdown {
 /// Why a container VM cannot be moved, and what to do instead.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Obstacle {
-    #[error("it does not run; its next start chooses a host anew")]
+    #[error("it is not running; a host is chosen again at its next start")]
     NotRunning,
-    #[error("it is starting; wait until it runs")]
+    #[error("it is starting; wait until it is running")]
     Starting,
-    #[error("it is being stopped; its next start chooses a host anew")]
+    #[error("it is being stopped; a host is chosen again at its next start")]
     Stopping,
-    #[error("it is being moved already; wait for that, or cancel it")]
+    #[error("it is already being migrated; wait for the migration to finish, or cancel it")]
     Moving,
-    #[error("its host is silent; wait until that is back, or until it is started elsewhere")]
+    #[error("its host is unresponsive; wait until the host reconnects or the container fails over")]
     SourceSilent,
-    #[error("it was lost with its host and is being started again; wait for that")]
+    #[error("it is being restarted after a host failure; wait for the restart to finish")]
     Recovering,
-    #[error("it asked for its host; stop it, or make it anew without that")]
+    #[error("it is pinned to its host; stop it, or recreate it without the host constraint")]
     Pinned,
-    #[error("it has the label berth.ha.move=never; move it by name, or stop it")]
+    #[error("it has the label berth.ha.move=never; migrate it by name, or stop it")]
     Never,
-    #[error("it is paused; unpause it, or move it cold")]
+    #[error("it is paused; unpause it, or use a cold migration")]
     Paused,
-    #[error("a job of its volume {volume} goes on; wait for that, or cancel it")]
+    #[error("its volume {volume} has a running job; wait for the job to finish, or cancel it")]
     VolumeBusy { volume: String },
-    #[error("it is on {host} already")]
+    #[error("it is already on {host}")]
     AlreadyThere { host: String },
     #[error(
-        "{host} cannot take over running machines of its host, for their labels berth.migrates are \
-         missing or differ, or their CPUs are of different vendors; move it cold, or give both the same berth and hypervisor"
+        "{host} cannot receive live migrations from its host: their berth.migrates labels are \
+         missing or differ, or their CPU vendors differ; use a cold migration, or install the same \
+         berth and hypervisor on both"
     )]
     Unlike { host: String },
-    #[error("{host} does not reach {datastore}, and {why}")]
+    #[error("{host} cannot reach {datastore}, and {why}")]
     DiskStays { host: String, datastore: String, why: String },
-    #[error("{host} will not do: {refusal}; choose another host, or name none")]
+    #[error("{host} cannot run it: {refusal}; choose another host, or let berth choose")]
     Refused { host: String, refusal: Refusal },
     #[error(
-        "rule {rule} would be broken for those that stay; move them with it, or change the rule"
+        "rule {rule} would be violated for the containers that stay; migrate them too, or change \
+         the rule"
     )]
     LeavesBehind { rule: String },
-    #[error("no other host takes it ({0}); make room, or stop it")]
+    #[error("no other host can run it ({0}); free some capacity, or stop it")]
     Nowhere(Explanation),
     #[error(
-        "{what} has {most} migrations at a time at most; wait for those under way, or raise the limit"
+        "{what} is at its limit of {most} concurrent migrations; wait for them to finish, or raise \
+         the limit"
     )]
     Limit { what: String, most: u32 },
-    #[error("its cluster is disarmed or braked, and nothing moves there unless an operator asks")]
+    #[error("its cluster is disarmed or braked, so only an operator can start a migration")]
     Disarmed,
-    #[error("an earlier delta of it is still being deleted where {host} reaches; wait for that")]
+    #[error("an earlier copy of its delta disk is still being deleted from a datastore of {host}; \
+             wait for the deletion to finish")]
     Clearing { host: String },
 }
 

@@ -12,9 +12,9 @@ use serde::{Deserialize, Serialize};
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Rejection {
-    #[error("the cell is not set up yet; wait for its first leader")]
+    #[error("the cell has not been created yet; wait for its first leader")]
     NotBootstrapped,
-    #[error("no cluster named `{0}`; create it, or name one that `berth get clusters` shows")]
+    #[error("no cluster named `{0}`; create it, or choose one from `berth get clusters`")]
     NoSuchCluster(String),
     #[error("no such endpoint")]
     NoSuchEndpoint,
@@ -34,80 +34,81 @@ pub enum Rejection {
     AlreadyRunning(ContainerId),
     #[error("container VM {0} is not running")]
     NotRunning(ContainerId),
-    #[error("container VM {0} is running; stop it first, or remove it by force")]
+    #[error("container VM {0} is running; stop it first, or force the removal")]
     StillRunning(ContainerId),
     #[error("container VM {0} is being removed")]
     BeingRemoved(ContainerId),
-    #[error("container VM {0} is not waiting for a place any more")]
+    #[error("container VM {0} is not waiting for placement")]
     NotWaiting(ContainerId),
-    #[error("container VM {0} has no datastore yet; start it once it is created")]
+    #[error("container VM {0} has no datastore yet; start it after its creation has finished")]
     NotPlaced(ContainerId),
-    #[error("epoch {offered} is not the one after {held}")]
+    #[error("epoch {offered} does not follow the current epoch {held}")]
     StaleEpoch { held: Epoch, offered: Epoch },
-    #[error("host {host} will not do any more: {refusal}")]
+    #[error("host {host} became unsuitable after it was chosen: {refusal}")]
     HostRefuses { host: HostId, refusal: Refusal },
-    #[error("the datastore will not do any more: {0}")]
+    #[error("the datastore became unsuitable after it was chosen: {0}")]
     DatastoreRefuses(Refusal),
-    #[error("the request's deadline had passed when it was applied; send it again")]
+    #[error("the request timed out before it was applied; retry")]
     DeadlinePassed,
-    #[error("no such reservation: {0}; it was released or has expired, ask for another place")]
+    #[error("no such reservation: {0}; it was released or has expired, so request a new one")]
     NoSuchReservation(ReservationId),
     #[error("no such rule: {0}")]
     NoSuchRule(RuleId),
-    #[error("it was changed since it was read; read it again")]
+    #[error("the object has changed since it was read; read it again and retry")]
     ConditionFailed { modified: u64 },
     #[error(
-        "the endpoint's quota of {} would be exceeded: {} in use, {} more asked for; remove \
+        "the endpoint's quota of {} would be exceeded: {} in use, {} more requested; remove \
          something or raise the quota",
         .what.limit(*.limit), .what.amount(*.used), .what.amount(*.needed)
     )]
     QuotaExceeded { what: QuotaKind, limit: u64, used: u64, needed: u64 },
     #[error("{what} is in use: {by}; remove that first")]
     InUse { what: String, by: String },
-    #[error("another of the gang has no place any more: {0}")]
+    #[error("another member of the gang could not be placed: {0}")]
     GangBroken(Box<Rejection>),
-    #[error("{0} cannot be displaced for this any more")]
+    #[error("{0} cannot be preempted for this request")]
     NotDisplaceable(String),
-    #[error("the reservation is another's, or for another shape; ask for a place of your own")]
+    #[error("the reservation has another owner or was made for a different request; request a new \
+             one")]
     OtherReservation(ReservationId),
-    #[error("the idempotency key was used for a different request; draw a new one")]
+    #[error("the idempotency key was used for a different request; use a new key")]
     KeyReused,
     #[error(
-        "something else was placed in {cluster} meanwhile, which keeps room for the loss of hosts; \
-         ask again"
+        "a concurrent placement invalidated the failover capacity check in {cluster}; retry"
     )]
     Overtaken { cluster: ClusterId },
     #[error(
-        "the cell was restored and has yet to hear from {awaited} of its hosts what runs there; \
-         `berth get cell` names them, `berth host give-up` ends the wait for one that is lost"
+        "the cell was restored, and {awaited} of its hosts must still answer the roll call; list \
+         them with `berth get cell`, or stop waiting for a lost host with `berth host give-up`"
     )]
     RollCall { awaited: u32 },
     #[error(
-        "the cell is at feature level {level}, this needs {needed}; upgrade every scheduler first"
+        "the cell is at feature level {level}, but this request needs level {needed}; upgrade \
+         every scheduler first"
     )]
     LevelTooLow { needed: FeatureLevel, level: FeatureLevel },
     #[error("no such token: {0}; it was revoked, used up, or has expired")]
     NoSuchToken(TokenId),
-    #[error("the token that asks was revoked or has expired; ask for another")]
+    #[error("the token of this request was revoked or has expired; ask an admin for a new one")]
     TokenEnded,
-    #[error("the certificate that asks was revoked; ask for another")]
+    #[error("the certificate of this request was revoked; ask an admin for a new one")]
     CertificateRevoked,
     #[error(
-        "replica {replica} shows one of these certificates, and without it the others would not hear \
-         it; issue it another, restart it with that, and revoke with --keep and the new file; or \
-         remove it from the group"
+        "replica {replica} uses one of these certificates, and revoking it would disconnect the \
+         replica; issue a new certificate, restart the replica with it, and revoke with --keep and \
+         the new file, or remove the replica from the group"
     )]
     ReplicaShows { replica: u64 },
     #[error("no such volume: {0}")]
     NoSuchVolume(VolumeId),
     #[error(
-        "volume {volume} is held by container {holder}, and one container at a time writes a volume; \
-         stop that one first, or mount the volume read-only in both"
+        "volume {volume} is held by container {holder}, and a writable volume cannot be shared; \
+         stop that container first, or mount the volume read-only in both"
     )]
     VolumeHeld { volume: String, holder: String },
     #[error(
-        "volume {volume} is busy: its {work} goes on; wait for it, or end it with `berth volume cancel \
-         {volume}`"
+        "volume {volume} is busy: its {work} is in progress; wait for it to finish, or run `berth \
+         volume cancel {volume}`"
     )]
     VolumeBusy { volume: String, work: String },
     // Clients look for the beginnings of these, which are Docker's.
@@ -115,11 +116,12 @@ pub enum Rejection {
     NoSuchNetwork(String),
     #[error("Pool overlaps with other one on this address space: {subnet} with network {network}")]
     SubnetTaken { subnet: String, network: String },
-    #[error("Address already in use: {address} on network {network} is that of container {holder}")]
+    #[error("Address already in use: {address} on network {network} is assigned to container \
+             {holder}")]
     AddressTaken { address: String, network: String, holder: String },
     #[error(
-        "no available IPv4 addresses on network {network}: all of {range} are held, also by containers \
-         that are down; remove containers, or make a larger network"
+        "no available IPv4 addresses on network {network}: all of {range} are allocated, including \
+         to stopped containers; remove containers, or create a larger network"
     )]
     NetworkFull { network: String, range: String },
     #[error("Bind for {port} failed: port is already allocated to {holder}")]
@@ -127,8 +129,8 @@ pub enum Rejection {
     #[error("container {container} cannot be moved: {why}")]
     Immovable { container: String, why: Box<Obstacle> },
     #[error(
-        "container {container} is being moved to another host and cannot {what} meanwhile; wait for \
-         that, or cancel the migration"
+        "container {container} cannot {what} while it is being migrated; wait for the migration to \
+         finish, or cancel it"
     )]
     Migrating { container: String, what: String },
 }

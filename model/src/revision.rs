@@ -50,7 +50,7 @@ pub struct Revision {
 
 /// A text that no replica of berth gave out as a revision.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("`{0}` is not a revision; use one that an earlier answer gave")]
+#[error("`{0}` is not a revision; use one from an earlier response")]
 pub struct RevisionError(String);
 
 impl Revision {

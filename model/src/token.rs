@@ -124,7 +124,7 @@ pub struct Credential {
 
 /// A text that is no credential. It does not repeat the text, which may be a secret misspelt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("that is no token; it reads berth-, 32 hex digits, - and 64 hex digits")]
+#[error("invalid token; expected berth-<32 hex digits>-<64 hex digits>")]
 pub struct NoCredential;
 
 const PREFIX: &str = "berth-";
@@ -195,7 +195,8 @@ impl JoinToken {
 
 /// A text that is no join token. It does not repeat the text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("that is no join token; `berth token create --join node` gives one, which begins BERTH-1-")]
+#[error("invalid join token; create one with `berth token create --join node` (it starts with \
+         BERTH-1-)")]
 pub struct NoJoinToken;
 
 impl FromStr for JoinToken {

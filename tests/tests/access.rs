@@ -36,12 +36,12 @@ fn beyond_loopback_everybody_shows_who_they_are_and_what_is_revoked_opens_nothin
         claim(&format!("replica {replica} lets a viewer look and nothing else"));
         cell.viewer(replica, &file, &["get", "clusters"]).expect_success("get clusters");
         refused(&cell.viewer(replica, &file, &["cluster", "create", "x"]), "an admin of the cell");
-        refused(&cell.ask(replica, &["get", "clusters"]), "say who you are");
+        refused(&cell.ask(replica, &["get", "clusters"]), "authentication required");
     }
     claim("revoked at one replica is revoked at all, at once");
     cell.admin(2, &["token", "revoke", "eyes"]).expect_success("token revoke");
     for replica in REPLICAS {
-        refused(&cell.viewer(replica, &file, &["get", "clusters"]), "not known here");
+        refused(&cell.viewer(replica, &file, &["get", "clusters"]), "unknown token");
     }
 
     claim("the same holds for a certificate, and the next one of its holder is good");
@@ -58,7 +58,7 @@ fn beyond_loopback_everybody_shows_who_they_are_and_what_is_revoked_opens_nothin
     let next = cell.issue("bob", "next");
     cell.certified(1, &next, &["get", "clusters"]).expect_success("get clusters");
     assert!(cell.admin(1, &["ca", "revoked"]).expect_success("ca revoked").contains("client bob"));
-    refused(&revoke("scheduler", "1"), "restart it with that");
+    refused(&revoke("scheduler", "1"), "restart the replica with it");
 
     claim("a machine joins with a token, once");
     let made = cell.admin(3, &["token", "create", "rack-1", "--join", "node"]);
@@ -70,7 +70,7 @@ fn beyond_loopback_everybody_shows_who_they_are_and_what_is_revoked_opens_nothin
     };
     let joined = join(&token, "machine").expect_success("join");
     assert!(cell.path("machine/ca.pem").exists());
-    refused(&join(&token, "other"), "not known here");
+    refused(&join(&token, "other"), "unknown token");
     claim("it joins again as the same host, and a directory that keeps nothing costs no token");
     let (_, host) = joined.split_once("/node/").expect("who the machine is");
     let (host, _) = host.split_once(';').expect("where its id ends");

@@ -226,7 +226,7 @@ impl Story {
         }
         let incident = self.ask(&["incident", "show", &number]);
         assert!(incident["casualties"][0].is_null(), "{incident}");
-        assert_eq!(incident["left"][0]["reason"], "its host may be running it", "{incident}");
+        assert_eq!(incident["left"][0]["reason"], "its host may still be running it", "{incident}");
         self.bring_back();
         assert_eq!(self.cell.hypervisors(), before);
     }

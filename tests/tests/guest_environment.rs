@@ -125,7 +125,7 @@ fn it_survives_a_quick_reboot(cell: &Cell, docker: &Docker) {
     assert_eq!(exec(docker, "cat /data/f"), "top");
     let incident = command_line::ok(cell, 1, &["incident", "show", "1"]);
     assert!(
-        ["h1 of default restarted", "box", "the host's node says so"]
+        ["h1 of default restarted", "box", "reported by the host's node"]
             .iter()
             .all(|it| incident.contains(it)),
         "{incident}"
@@ -149,5 +149,5 @@ fn parts_of_a_volume_are_mounted(docker: &Docker) {
 
     claim("a subpath does not lead out of its volume");
     let refused = docker.run(&["run", "--rm", &mount("out", "/d"), "busybox", "true"]);
-    assert!(refused.stderr.contains("path out leads out of volume data"), "{refused:?}");
+    assert!(refused.stderr.contains("path out is outside of volume data"), "{refused:?}");
 }

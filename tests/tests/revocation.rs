@@ -48,10 +48,10 @@ fn a_lost_key_opens_no_listener_and_its_holder_comes_back_with_another() {
 
     claim("a scheduler's key is revoked once it has another, and not before");
     let revoke = ["ca", "revoke", "--role", "scheduler", "--id", "3"];
-    refused(&cell.admin(1, &revoke), "restart it with that");
+    refused(&cell.admin(1, &revoke), "restart the replica with it");
     let next = cell.certify("scheduler", "3").with_extension("pem");
     let revoke = [&revoke[..], &["--keep", text(&next)]].concat();
-    refused(&cell.admin(1, &revoke), "restart it with that");
+    refused(&cell.admin(1, &revoke), "restart the replica with it");
     cell.stop("scheduler", "3");
     cell.start_scheduler(3);
     wait::until(PATIENCE, "its old key is revoked", || {

@@ -97,7 +97,7 @@ fn a_database_is_backed_up_while_it_works() {
     claim("a backup has every commit from before it, and a new volume can have it");
     let committed = transactions(&docker, "db");
     let said = job(&cell, &["backup", "tables", "--to", STORE]);
-    assert!(said.contains("a full backup, for backups has none that it could follow"), "{said}");
+    assert!(said.contains("a full backup, because backups has no backup to base it on"), "{said}");
     let first = newest_backup(&cell, "tables");
     job(&cell, &["verify", "tables", "--from", STORE, &first]);
     docker.ok(&["volume", "create", "copy"]);
@@ -125,7 +125,7 @@ fn a_database_is_backed_up_while_it_works() {
     docker.ok(&["start", "db"]);
     ask(&docker, "db", "select 1");
     let said = back_up(&cell, "tables");
-    assert!(said.contains("a full backup: since the last one the disk was not closed"), "{said}");
+    assert!(said.contains("a full backup, because the previous backup was deleted"), "{said}");
 
     claim("a backup goes on when the leader dies");
     ask(&docker, "db", "create table kept as select generate_series(1, 100000) as n");
@@ -200,7 +200,7 @@ fn a_move_under_a_writer_loses_nothing(cell: &Cell, docker: &Docker) {
         match start.code {
             Some(0) => Ok(()),
             // The record is a moment behind the disk.
-            _ if start.stderr.contains("was moved a moment ago") => Err(start.stderr),
+            _ if start.stderr.contains("was just moved") => Err(start.stderr),
             _ => panic!("{start:?}"),
         }
     });
@@ -264,7 +264,7 @@ fn a_drain_leaves_nothing_without_a_word(cell: &Cell, docker: &Docker) {
 
     let drain = ["datastore", "drain", "h1-local", "--to", "shared"];
     let left = command_line::run(cell, 1, &drain);
-    let reason = "its snapshots two move only while no container has it; stop user and drain again";
+    let reason = "its snapshots two can move only while no container uses it; stop user and drain again";
     let said = format!("{}{}", left.stdout, left.stderr);
     assert!(left.code != Some(0) && said.contains(reason), "{left:?}");
     assert_eq!(volume(cell, "held")["datastore"], "h1-local");

@@ -55,17 +55,19 @@ pub enum Need {
 /// Why a request is turned away.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Denied {
-    #[error("say who you are: show a token (Authorization: Bearer …) or a client certificate")]
+    #[error("authentication required: send a token (Authorization: Bearer …) or a client \
+             certificate")]
     Nobody,
-    #[error("that token is not known here; it was revoked, has expired, or was never given out")]
+    #[error("unknown token: it was revoked, has expired, or was never issued")]
     UnknownToken,
-    #[error("that certificate was revoked; ask an admin for another, or for a token")]
+    #[error("the certificate was revoked; ask an admin for a new one, or for a token")]
     Revoked,
-    #[error("the certificate is of an endpoint that is not there")]
+    #[error("the certificate belongs to an endpoint that does not exist")]
     UnknownEndpoint,
-    #[error("this takes {need} of the cell, and you are {held}; ask an admin for a token")]
+    #[error("this operation requires {need} of the cell, and you are {held}; ask an admin for a \
+             token")]
     TooLittle { need: &'static str, held: &'static str },
-    #[error("you may see and change what belongs to your endpoint alone")]
+    #[error("your access is limited to the objects of your own endpoint")]
     OtherEndpoint,
     #[error(transparent)]
     Unread(#[from] ReadError),

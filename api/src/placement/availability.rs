@@ -29,7 +29,7 @@ const NAME: Parameter =
 
 const ONE: Answer = Answer {
     status: 200,
-    summary: "The policy, and whether the cluster is braked.",
+    summary: "The policy and the state of the brake.",
     content: &[Content::Json(schema_of::<AvailabilityView>)],
     etag: true,
 };
@@ -40,7 +40,7 @@ const ARM: Operation = Operation {
     id: "armCluster",
     needs: Need::Cell(Access::Operator),
     tag: "availability",
-    summary: "Has what lost hosts ran started elsewhere.",
+    summary: "Arm a cluster: enable failover of container VMs from failed hosts.",
     parameters: &[&[NAME], CHANGE],
     body: None,
     answers: &[ONE],
@@ -56,7 +56,7 @@ pub const OPERATIONS: &[Operation] = &[
         id: "getAvailability",
         needs: Need::Cell(Access::Viewer),
         tag: "availability",
-        summary: "How a cluster meets the loss of hosts, and how it moves what runs.",
+        summary: "Get a cluster's availability policy: failover, migration and balancing.",
         parameters: &[&[NAME, fields(schema_of::<AvailabilityView>)], READ],
         body: None,
         answers: &[ONE],
@@ -70,7 +70,7 @@ pub const OPERATIONS: &[Operation] = &[
         id: "patchAvailability",
         needs: Need::Cell(Access::Admin),
         tag: "availability",
-        summary: "Changes that; what is not said stays as it is.",
+        summary: "Update the availability policy. Omitted fields are unchanged.",
         parameters: &[&[NAME], CHANGE],
         body: Some(Body {
             schema: schema_of::<AvailabilityPatch>,
@@ -86,14 +86,15 @@ pub const OPERATIONS: &[Operation] = &[
     Operation {
         path: "/v1/clusters/{cluster}/availability/disarm",
         id: "disarmCluster",
-        summary: "Has hosts watched and incidents recorded, but nothing more fenced.",
+        summary: "Disarm a cluster: keep monitoring hosts and recording incidents, but stop \
+                  fencing.",
         handler: handler!(disarm),
         ..ARM
     },
     Operation {
         path: "/v1/clusters/{cluster}/availability/release-brake",
         id: "releaseBrake",
-        summary: "Lets a cluster that lost many hosts at once start what they ran elsewhere.",
+        summary: "Release the brake, so that failover resumes after many hosts failed at once.",
         parameters: &[&[NAME], WRITE],
         handler: handler!(release_brake),
         ..ARM
@@ -146,7 +147,7 @@ async fn change(call: &Call, patch: &AvailabilityPatch) -> Result<HttpResponse, 
             Err(problem) => return Err(problem),
         }
     }
-    Err(Problem::new(Kind::Conflict, "others change the cluster all the time; try again"))
+    Err(Problem::new(Kind::Conflict, "the cluster is being changed concurrently; try again"))
 }
 
 fn answer(call: &Call, cluster: ClusterId) -> Result<HttpResponse, Problem> {
@@ -193,7 +194,7 @@ fn patched(
 
 fn address(text: &str) -> Result<SocketAddr, Problem> {
     text.parse().map_err(|_| {
-        let detail = format!("isolation_addresses: `{text}` is no address with a port");
+        let detail = format!("isolation_addresses: `{text}` is not an address with a port");
         Problem::new(Kind::Invalid, detail).at("isolation_addresses")
     })
 }

@@ -31,7 +31,7 @@ pub const OPERATIONS: &[Operation] = &[Operation {
     id: "getBackup",
     needs: Need::Cell(Access::Admin),
     tag: "cell",
-    summary: "A backup of the cell's state, as `berth restore` takes it.",
+    summary: "Download a backup of the cell's state, for `berth restore`.",
     parameters: &[&[CONSISTENCY]],
     body: None,
     answers: &[Answer {
@@ -52,7 +52,7 @@ async fn get(call: Call) -> Result<HttpResponse, Problem> {
     let encoding = tokio::task::spawn_blocking(move || backup::write(&fleet));
     let pieces = match encoding.await {
         Ok(Some(pieces)) => pieces,
-        Ok(None) => return Err(Problem::new(Kind::NoLeader, "the cell is not set up yet")),
+        Ok(None) => return Err(Problem::new(Kind::NoLeader, "the cell has not been created yet")),
         Err(_) => return Err(Problem::new(Kind::Internal, "the backup could not be encoded")),
     };
     let (sender, receiver) = mpsc::channel(AHEAD);
@@ -60,7 +60,7 @@ async fn get(call: Call) -> Result<HttpResponse, Problem> {
         let is_whole = feed(pieces, &sender, PATIENCE).await;
         drop(turn);
         if !is_whole {
-            tracing::warn!(index, "a client did not take its backup whole");
+            tracing::warn!(index, "a client did not finish downloading its backup");
             // It must not take what it has for the whole, should it read on after all.
             let cut = io::Error::new(io::ErrorKind::TimedOut, "the client was too slow");
             let _ = sender.send(Err(cut)).await;

@@ -81,7 +81,7 @@ impl Call {
     /// The body, which fits its schema.
     pub fn body<T: DeserializeOwned>(&self) -> Result<T, Problem> {
         serde_json::from_slice(&self.body)
-            .map_err(|error| Problem::new(Kind::Invalid, format!("the body: {error}")))
+            .map_err(|error| Problem::new(Kind::Invalid, format!("invalid body: {error}")))
     }
 
     /// The same, where one may be left out.
@@ -111,7 +111,7 @@ fn path(
         let name = ready.parameter.name;
         let text = request.match_info().get(name).unwrap_or_default();
         let text = percent_decode_str(text).decode_utf8();
-        let text = text.map_err(|_| Problem::not_found(format!("{name}: it is not UTF-8")))?;
+        let text = text.map_err(|_| Problem::not_found(format!("{name}: not valid UTF-8")))?;
         // What cannot be a name is the name of nothing.
         ready.check(&text).map_err(|problem| Problem::not_found(problem.detail))?;
         values.push((name, text.into_owned()));
@@ -134,10 +134,10 @@ fn query(
         let before = values[first..].iter().filter(|(found, _)| *found == name).count();
         match ready.may_repeat() {
             None if before > 0 => {
-                return Err(Problem::bad(format!("{name}: it is given more than once")));
+                return Err(Problem::bad(format!("{name}: specified more than once")));
             }
             Some(most) if before >= most => {
-                return Err(Problem::bad(format!("{name}: it is given more than {most} times")));
+                return Err(Problem::bad(format!("{name}: specified more than {most} times")));
             }
             Some(_) | None => {}
         }
@@ -150,9 +150,9 @@ fn unknown(route: &Route, name: &str) -> Problem {
     let known: Vec<&str> = route.parameters_in(Place::Query).map(|r| r.parameter.name).collect();
     let name: String = name.chars().take(80).collect();
     Problem::bad(match known.is_empty() {
-        true => format!("the parameter `{name}` is not known here; there are none"),
+        true => format!("unknown parameter `{name}`; this operation has no query parameters"),
         false => {
-            format!("the parameter `{name}` is not known here; there are: {}", known.join(", "))
+            format!("unknown parameter `{name}`; expected one of: {}", known.join(", "))
         }
     })
 }
@@ -169,11 +169,11 @@ fn headers(
         let name = ready.parameter.name;
         for (position, value) in request.headers().get_all(name).enumerate() {
             if position > 0 {
-                return Err(Problem::bad(format!("{name}: it is given more than once")));
+                return Err(Problem::bad(format!("{name}: specified more than once")));
             }
             let text = value.to_str();
             let text =
-                text.map_err(|_| Problem::bad(format!("{name}: it is not visible ASCII")))?;
+                text.map_err(|_| Problem::bad(format!("{name}: not visible ASCII")))?;
             ready.check(text)?;
             values.push((name, text.to_owned()));
         }
@@ -181,7 +181,7 @@ fn headers(
     for name in CONDITIONS {
         let known = route.parameters_in(Place::Header).any(|ready| ready.parameter.name == name);
         if !known && request.headers().contains_key(name) {
-            return Err(Problem::bad(format!("{name} is not heeded here; leave it out")));
+            return Err(Problem::bad(format!("this operation does not support {name}; omit it")));
         }
     }
     Ok(())
@@ -209,7 +209,7 @@ async fn body(
         if bytes.is_empty() {
             return Ok(bytes);
         }
-        return Err(Problem::bad("there is no body here; leave it out"));
+        return Err(Problem::bad("this operation takes no body; omit it"));
     };
     if bytes.is_empty() {
         return match body.required {
@@ -225,7 +225,7 @@ async fn body(
             .map_err(|error| Problem::bad(format!("the body is not JSON: {error}"))),
         Err(Misfit::Syntax(text)) => Err(Problem::bad(format!("the body is not JSON: {text}"))),
         Err(Misfit::Schema { at, what }) if at.is_empty() => {
-            Err(Problem::new(Kind::Invalid, format!("the body: {what}")))
+            Err(Problem::new(Kind::Invalid, format!("invalid body: {what}")))
         }
         Err(Misfit::Schema { at, what }) => {
             Err(Problem::new(Kind::Invalid, format!("{at}: {what}")).at(at))

@@ -23,7 +23,7 @@ pub const OPERATIONS: &[Operation] = &[Operation {
     id: "askCapacity",
     needs: Need::Cell(Access::Viewer),
     tag: "capacity",
-    summary: "How many more of one shape fit, now and after the loss of any one host.",
+    summary: "Count how many more identical requests fit, now and after any one host fails.",
     parameters: &[],
     body: Some(Body {
         schema: schema_of::<CapacityRequest>,
@@ -33,7 +33,7 @@ pub const OPERATIONS: &[Operation] = &[Operation {
     }),
     answers: &[Answer {
         status: 200,
-        summary: "How many.",
+        summary: "The counts.",
         content: &[Content::Json(schema_of::<CapacityView>)],
         etag: false,
     }],
@@ -51,7 +51,7 @@ async fn ask(call: Call) -> Result<HttpResponse, Problem> {
     let most = wanted.most.unwrap_or(MOST);
     let question = Question::Capacity { endpoint, wish, most };
     let Found::Capacity(found) = ask_in_turn(&call, question).await? else {
-        return Err(Problem::new(Kind::Internal, "the answer is to another question"));
+        return Err(Problem::new(Kind::Internal, "the scheduler returned the wrong kind of result"));
     };
     let clusters = found.clusters.iter().map(|(cluster, now)| ClusterCapacityView {
         cluster: show::cluster_name(fleet, *cluster),

@@ -18,7 +18,7 @@ pub const OPERATIONS: &[Operation] = &[Operation {
     id: "getCell",
     needs: Need::Cell(Access::Viewer),
     tag: "cell",
-    summary: "The cell, and the replica that answers.",
+    summary: "Get the cell and the status of the responding replica.",
     parameters: &[&[CONSISTENCY, fields(schema_of::<CellView>)]],
     body: None,
     answers: &[Answer {

@@ -36,7 +36,7 @@ pub const OPERATIONS: &[Operation] = &[
         id: "listClusters",
         needs: Need::Cell(Access::Viewer),
         tag: "clusters",
-        summary: "Clusters, page by page.",
+        summary: "List clusters.",
         parameters: &[LIST, &[fields(schema_of::<ClusterView>)]],
         body: None,
         answers: &[Answer {
@@ -55,7 +55,7 @@ pub const OPERATIONS: &[Operation] = &[
         id: "createCluster",
         needs: Need::Cell(Access::Admin),
         tag: "clusters",
-        summary: "Makes a cluster; hosts join it by their configuration.",
+        summary: "Create a cluster. Hosts join it through their configuration.",
         parameters: &[WRITE],
         body: Some(Body {
             schema: schema_of::<ClusterRequest>,
@@ -92,7 +92,7 @@ pub const OPERATIONS: &[Operation] = &[
         id: "getCluster",
         needs: Need::Cell(Access::Viewer),
         tag: "clusters",
-        summary: "A cluster, and what its hosts hold.",
+        summary: "Get a cluster with its capacity and allocations.",
         parameters: &[&[NAME, fields(schema_of::<ClusterView>)], READ],
         body: None,
         answers: &[ONE],
@@ -106,10 +106,11 @@ pub const OPERATIONS: &[Operation] = &[
         id: "deleteCluster",
         needs: Need::Cell(Access::Admin),
         tag: "clusters",
-        summary: "Removes a cluster without hosts.",
+        summary: "Remove a cluster that has no hosts.",
         parameters: &[&[EMPTY], CHANGE],
         body: None,
-        answers: &[Answer { status: 204, summary: "It is gone.", content: &[], etag: false }],
+        answers: &[Answer { status: 204, summary: "The object was \
+            removed.", content: &[], etag: false }],
         problems: &[Kind::InUse],
         links: &[],
         handler: handler!(delete),
@@ -155,7 +156,7 @@ async fn create(call: Call) -> Result<HttpResponse, Problem> {
 
 /// Somebody was faster.
 pub fn gone(what: &str) -> Problem {
-    Problem::new(Kind::Conflict, format!("the {what} was removed meanwhile"))
+    Problem::new(Kind::Conflict, format!("the {what} was removed by a concurrent request"))
 }
 
 async fn delete(call: Call) -> Result<HttpResponse, Problem> {

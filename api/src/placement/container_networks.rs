@@ -30,9 +30,10 @@ use std::str::FromStr;
 
 const ENDPOINT: Parameter =
     Parameter::path("endpoint", bounds::NAME, "Name or id of an endpoint.", "default");
-const NAME: Parameter = Parameter::path("name", bounds::NAME, "By which clients join it.", "lan");
+const NAME: Parameter = Parameter::path("name", bounds::NAME, "Network name that Docker clients \
+    use.", "lan");
 const SPARE: Parameter =
-    Parameter::path("name", bounds::NAME, "By which clients join it.", "spare-lan");
+    Parameter::path("name", bounds::NAME, "Network name that Docker clients use.", "spare-lan");
 
 const ONE: Answer = Answer {
     status: 200,
@@ -48,7 +49,7 @@ pub const OPERATIONS: &[Operation] = &[
         id: "listContainerNetworks",
         needs: Need::Cell(Access::Viewer),
         tag: "container-networks",
-        summary: "Container networks of an endpoint, page by page. They carry no labels.",
+        summary: "List an endpoint's container networks. They have no labels.",
         parameters: &[&[ENDPOINT], LIST, &[fields(schema_of::<ContainerNetworkView>)]],
         body: None,
         answers: &[Answer {
@@ -67,7 +68,7 @@ pub const OPERATIONS: &[Operation] = &[
         id: "getContainerNetwork",
         needs: Need::Cell(Access::Viewer),
         tag: "container-networks",
-        summary: "A container network.",
+        summary: "Get a container network.",
         parameters: &[&[ENDPOINT, NAME, fields(schema_of::<ContainerNetworkView>)], READ],
         body: None,
         answers: &[ONE],
@@ -81,8 +82,8 @@ pub const OPERATIONS: &[Operation] = &[
         id: "putContainerNetwork",
         needs: Need::Cell(Access::Admin),
         tag: "container-networks",
-        summary: "Lets an endpoint's container VMs join a network of the building. One that is there and \
-                  differs is deleted first.",
+        summary: "Create a container network on an external network. To change one, delete it \
+                  first.",
         parameters: &[&[ENDPOINT, NAME], WRITE],
         body: Some(Body {
             schema: schema_of::<ContainerNetworkRequest>,
@@ -108,10 +109,11 @@ pub const OPERATIONS: &[Operation] = &[
         id: "deleteContainerNetwork",
         needs: Need::Cell(Access::Admin),
         tag: "container-networks",
-        summary: "Takes a container network away that no container VM is on.",
+        summary: "Remove a container network that no container VM is attached to.",
         parameters: &[&[ENDPOINT, SPARE], WRITE],
         body: None,
-        answers: &[Answer { status: 204, summary: "It is gone.", content: &[], etag: false }],
+        answers: &[Answer { status: 204, summary: "The object was \
+            removed.", content: &[], etag: false }],
         problems: &[Kind::InUse],
         links: &[],
         handler: handler!(delete),
@@ -150,7 +152,8 @@ async fn put(call: Call) -> Result<HttpResponse, Problem> {
     let (endpoint, name) = (lookup::endpoint(fleet, call.path("endpoint"))?.id, call.path("name"));
     let new = new_network(NetworkId::from_bytes(wish.derive("network id")), name, wanted)?;
     if !fleet.knows_networks() {
-        let detail = "container networks need hosts that know them; some run an older release";
+        let detail = "some hosts run an older release without container networks; upgrade them \
+                      first";
         return Err(Problem::new(Kind::NotSupported, detail));
     }
     match fleet.network_named(endpoint, name) {
@@ -232,20 +235,22 @@ fn new_network(
     wanted: ContainerNetworkRequest,
 ) -> Result<NewNetwork, Problem> {
     if network::is_predefined(name) {
-        let detail = format!("every endpoint has a network {name}; choose another name");
+        let detail = format!("the network name {name} is predefined in every endpoint; choose \
+                              another name");
         return Err(Problem::new(Kind::Contradiction, detail));
     }
     if wanted.dhcp && wanted.range.is_some() {
-        let detail = "range: with dhcp a server there gives addresses; leave one of them out";
+        let detail = "range: cannot be combined with dhcp; omit one of them";
         return Err(Problem::new(Kind::Contradiction, detail).at("range"));
     }
     if wanted.dhcp && wanted.dns.is_empty() {
-        let detail = "dns: name the network's name servers; the server there gives addresses alone";
+        let detail = "dns: required with dhcp, because only addresses are taken from the DHCP \
+                      server";
         return Err(Problem::new(Kind::Contradiction, detail).at("dns"));
     }
     if wanted.dhcp && wanted.keep_addresses.is_some() {
         let detail =
-            "keep_addresses: with dhcp a server there says who keeps what; leave one of them out";
+            "keep_addresses: cannot be combined with dhcp; omit one of them";
         return Err(Problem::new(Kind::Contradiction, detail).at("keep_addresses"));
     }
     let kept = (!wanted.dhcp).then(|| wanted.keep_addresses.unwrap_or_default());
@@ -289,7 +294,7 @@ fn read<T: FromStr<Err: std::fmt::Display>>(member: &str, text: &str) -> Result<
 /// Whether what is there is what is wanted.
 fn check_same(held: &Network, new: &NewNetwork) -> Result<(), Problem> {
     if held.outer.is_none() {
-        let detail = format!("the endpoint has a network {} of its own", held.name);
+        let detail = format!("the endpoint already has a Docker network named {}", held.name);
         return Err(Problem::new(Kind::NameTaken, detail));
     }
     let is_same = held.outer == new.outer
@@ -305,8 +310,8 @@ fn check_same(held: &Network, new: &NewNetwork) -> Result<(), Problem> {
         return Ok(());
     }
     let detail = format!(
-        "container network {} is there and differs, and container VMs may have its addresses; delete it \
-         first",
+        "container network {} already exists with different settings, and its addresses may be in \
+         use; delete it first",
         held.name
     );
     Err(Problem::new(Kind::Conflict, detail))

@@ -40,7 +40,7 @@ pub const OPERATIONS: &[Operation] = &[
         id: "listEndpoints",
         needs: Need::Cell(Access::Viewer),
         tag: "endpoints",
-        summary: "Endpoints, page by page.",
+        summary: "List endpoints.",
         parameters: &[LIST, &[fields(schema_of::<EndpointView>)]],
         body: None,
         answers: &[Answer {
@@ -59,7 +59,7 @@ pub const OPERATIONS: &[Operation] = &[
         id: "createEndpoint",
         needs: Need::Cell(Access::Admin),
         tag: "endpoints",
-        summary: "Makes an endpoint.",
+        summary: "Create an endpoint.",
         parameters: &[WRITE],
         body: Some(Body {
             schema: schema_of::<EndpointRequest>,
@@ -90,7 +90,7 @@ pub const OPERATIONS: &[Operation] = &[
         id: "getEndpoint",
         needs: Need::Cell(Access::Viewer),
         tag: "endpoints",
-        summary: "An endpoint, and what it holds.",
+        summary: "Get an endpoint with its usage.",
         parameters: &[&[NAME, fields(schema_of::<EndpointView>)], READ],
         body: None,
         answers: &[ONE],
@@ -104,7 +104,7 @@ pub const OPERATIONS: &[Operation] = &[
         id: "putEndpoint",
         needs: Need::Cell(Access::Admin),
         tag: "endpoints",
-        summary: "Sets defaults and quota; what is not said takes its default, or has no limit.",
+        summary: "Replace defaults and quota. Omitted fields take their default or have no limit.",
         parameters: &[&[NAME], CHANGE],
         body: Some(Body {
             schema: schema_of::<EndpointSettings>,
@@ -122,7 +122,8 @@ pub const OPERATIONS: &[Operation] = &[
         id: "patchEndpoint",
         needs: Need::Cell(Access::Admin),
         tag: "endpoints",
-        summary: "Changes defaults and quota; what is not said stays, null takes a limit away.",
+        summary: "Update defaults and quota. Omitted fields are unchanged, and null removes a \
+                  limit.",
         parameters: &[&[NAME], CHANGE],
         body: Some(Body {
             schema: schema_of::<EndpointPatch>,
@@ -140,7 +141,7 @@ pub const OPERATIONS: &[Operation] = &[
         id: "patchDockerSettings",
         needs: Need::Cell(Access::Admin),
         tag: "endpoints",
-        summary: "Changes how the endpoint answers Docker clients.",
+        summary: "Update the endpoint's Docker API settings.",
         parameters: &[&[NAME], CHANGE],
         body: Some(Body {
             schema: schema_of::<DockerSettings>,
@@ -158,10 +159,11 @@ pub const OPERATIONS: &[Operation] = &[
         id: "deleteEndpoint",
         needs: Need::Cell(Access::Admin),
         tag: "endpoints",
-        summary: "Removes an endpoint that owns nothing.",
+        summary: "Remove an endpoint that owns no objects.",
         parameters: &[&[EMPTY], CHANGE],
         body: None,
-        answers: &[Answer { status: 204, summary: "It is gone.", content: &[], etag: false }],
+        answers: &[Answer { status: 204, summary: "The object was \
+            removed.", content: &[], etag: false }],
         problems: &[Kind::InUse],
         links: &[],
         handler: handler!(delete),
@@ -192,7 +194,8 @@ async fn create(call: Call) -> Result<HttpResponse, Problem> {
     let wish = Wish::read(&call);
     let wanted: EndpointRequest = call.body()?;
     if wanted.name == SYSTEM_ENDPOINT {
-        let detail = format!("`{SYSTEM_ENDPOINT}` names the cell itself; choose another");
+        let detail = format!("the name `{SYSTEM_ENDPOINT}` is reserved for the cell itself; choose \
+                              another");
         return Err(Problem::new(Kind::NameTaken, detail));
     }
     let settings = EndpointSettings {
@@ -247,7 +250,7 @@ async fn patch(call: Call) -> Result<HttpResponse, Problem> {
                 if problem.kind == Kind::ConditionFailed && call.text("If-Match").is_none() =>
             {
                 if tries == PATCH_TRIES {
-                    let detail = "others change the endpoint all the time; try again";
+                    let detail = "the endpoint is being changed concurrently; try again";
                     return Err(Problem::new(Kind::Conflict, detail));
                 }
             }

@@ -94,38 +94,40 @@ impl Kind {
 
     fn row(self) -> (u16, &'static str, &'static str) {
         match self {
-            Kind::BadRequest => (400, "bad-request", "The request makes no sense"),
-            Kind::Unauthenticated => (401, "unauthenticated", "Who asks is not known"),
-            Kind::Forbidden => (403, "forbidden", "Who asks may not"),
-            Kind::NotFound => (404, "not-found", "It is not there"),
+            Kind::BadRequest => (400, "bad-request", "The request is malformed"),
+            Kind::Unauthenticated => (401, "unauthenticated", "Authentication is required"),
+            Kind::Forbidden => (403, "forbidden", "Permission is denied"),
+            Kind::NotFound => (404, "not-found", "The resource was not found"),
             Kind::MethodNotAllowed => {
-                (405, "method-not-allowed", "The resource does not know the method")
+                (405, "method-not-allowed", "The resource does not support the method")
             }
             Kind::NameTaken => (409, "name-taken", "The name is in use"),
-            Kind::Conflict => (409, "conflict", "It does not fit the present state"),
-            Kind::Contradiction => (409, "contradiction", "Parts of the request contradict"),
-            Kind::Ambiguous => (409, "ambiguous", "The name means more than one thing"),
-            Kind::NoRoom => (409, "no-room", "No host will take it"),
-            Kind::QuotaExceeded => (409, "quota-exceeded", "The endpoint may not hold so much"),
-            Kind::InUse => (409, "in-use", "It is in use"),
+            Kind::Conflict => (409, "conflict", "The request conflicts with the current state"),
+            Kind::Contradiction => (409, "contradiction", "The request is inconsistent"),
+            Kind::Ambiguous => (409, "ambiguous", "The name matches several objects"),
+            Kind::NoRoom => (409, "no-room", "No host fits the request"),
+            Kind::QuotaExceeded => (409, "quota-exceeded", "The endpoint's quota would be \
+                exceeded"),
+            Kind::InUse => (409, "in-use", "The resource is in use"),
             Kind::KeyReused => {
                 (409, "key-reused", "The idempotency key was used for another request")
             }
-            Kind::UnknownToken => (409, "unknown-token", "This cell gave no such token out"),
+            Kind::UnknownToken => (409, "unknown-token", "This cell did not issue the token"),
             Kind::StartFailed => (409, "start-failed", "The process could not be started"),
-            Kind::NotSupported => (409, "not-supported", "It cannot be had"),
-            Kind::Gone => (410, "gone", "It is of a time that is not kept any more"),
-            Kind::ConditionFailed => (412, "condition-failed", "It was changed since it was read"),
+            Kind::NotSupported => (409, "not-supported", "The request is not supported"),
+            Kind::Gone => (410, "gone", "The revision has expired"),
+            Kind::ConditionFailed => (412, "condition-failed", "The object changed since it was \
+                read"),
             Kind::TooLarge => (413, "too-large", "The request is too large"),
-            Kind::MediaType => (415, "media-type", "The body is of another media type"),
-            Kind::Invalid => (422, "invalid", "The body is not what this path takes"),
-            Kind::TooMany => (429, "too-many", "Too much is asked at once"),
-            Kind::Internal => (500, "internal", "Something broke"),
+            Kind::MediaType => (415, "media-type", "The media type is not supported"),
+            Kind::Invalid => (422, "invalid", "The body does not match the schema"),
+            Kind::TooMany => (429, "too-many", "There are too many requests"),
+            Kind::Internal => (500, "internal", "An internal error occurred"),
             Kind::NoLeader => (503, "no-leader", "The cell has no leader at the moment"),
-            Kind::Unconfirmed => (503, "unconfirmed", "Whether it was done is not known"),
+            Kind::Unconfirmed => (503, "unconfirmed", "The outcome is unknown"),
             Kind::Ending => (503, "ending", "This scheduler is shutting down"),
-            Kind::RollCall => (503, "roll-call", "The restored cell waits for its hosts"),
-            Kind::TimedOut => (504, "timed-out", "It takes longer than the request may"),
+            Kind::RollCall => (503, "roll-call", "The restored cell is waiting for its hosts"),
+            Kind::TimedOut => (504, "timed-out", "The request timed out"),
             Kind::LowSpace => (507, "low-space", "The schedulers' disk is nearly full"),
         }
     }

@@ -18,12 +18,12 @@ pub const OPERATIONS: &[Operation] = &[
         id: "getHealth",
         needs: Need::Nothing,
         tag: "probes",
-        summary: "Whether the process lives.",
+        summary: "Check that the process is alive.",
         parameters: &[],
         body: None,
         answers: &[Answer {
             status: 200,
-            summary: "It does.",
+            summary: "The process is alive.",
             content: &[Content::Text("text/plain")],
             etag: false,
         }],
@@ -37,13 +37,13 @@ pub const OPERATIONS: &[Operation] = &[
         id: "getReadiness",
         needs: Need::Nothing,
         tag: "probes",
-        summary: "Whether it can serve: the cell is set up, a leader is known, and what is \
-                  committed is applied here.",
+        summary: "Check that the replica can serve: the cell exists, a leader is known, and the \
+                  replica is up to date.",
         parameters: &[],
         body: None,
         answers: &[Answer {
             status: 200,
-            summary: "It can.",
+            summary: "The replica is ready.",
             content: &[Content::Json(schema_of::<ReadinessView>)],
             etag: false,
         }],
@@ -57,7 +57,7 @@ pub const OPERATIONS: &[Operation] = &[
         id: "getMetrics",
         needs: Need::Cell(Access::Viewer),
         tag: "probes",
-        summary: "Metrics of this process, as Prometheus reads them.",
+        summary: "Get the metrics of this process in Prometheus format.",
         parameters: &[],
         body: None,
         answers: &[Answer {
@@ -82,12 +82,12 @@ async fn ready(call: Call) -> Result<HttpResponse, Problem> {
     if !call.api.scheduler.is_ready() {
         let reason = match status.leader {
             None => "no leader is known",
-            Some(_) => "the cell is not set up yet",
+            Some(_) => "the cell has not been created yet",
         };
         return Err(Problem::new(Kind::NoLeader, reason));
     }
     if lag > LAG_MAX {
-        let reason = format!("{lag} committed commands are not applied here yet");
+        let reason = format!("this replica has not applied {lag} committed commands yet");
         return Err(Problem::new(Kind::NoLeader, reason));
     }
     Ok(HttpResponse::Ok().json(ReadinessView { ready: true, leader: status.leader, lag }))

@@ -15,7 +15,7 @@ use berth_model::view::{ImageView, ListView, bounds};
 const NAME: Parameter = Parameter::path(
     "image",
     bounds::IMAGE,
-    "Reference of an image, or its id or the start of one.",
+    "Image reference, id, or id prefix.",
     "busybox",
 );
 
@@ -26,11 +26,11 @@ pub const OPERATIONS: &[Operation] = &[
         id: "listImages",
         needs: Need::Endpoint(Access::Viewer),
         tag: "images",
-        summary: "Images, page by page: each endpoint's record of each.",
+        summary: "List images, with one entry per image and endpoint.",
         parameters: &[
             LIST,
             &[
-                named("endpoint", "Of this endpoint alone.", "default"),
+                named("endpoint", "Filter by endpoint.", "default"),
                 fields(schema_of::<ImageView>),
             ],
         ],
@@ -51,13 +51,13 @@ pub const OPERATIONS: &[Operation] = &[
         id: "getImage",
         needs: Need::Endpoint(Access::Viewer),
         tag: "images",
-        summary: "An image as its endpoint sees it.",
+        summary: "Get an image of an endpoint.",
         parameters: &[
             &[
                 NAME,
                 named(
                     "endpoint",
-                    "As this endpoint sees it; as `system` does if absent.",
+                    "Endpoint in which to look up the image. Defaults to `system`.",
                     "default",
                 ),
                 fields(schema_of::<ImageView>),

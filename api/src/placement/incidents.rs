@@ -17,7 +17,7 @@ use berth_model::view::{IncidentView, ListView, bounds};
 use berth_model::{Access, EndpointId};
 use std::collections::BTreeMap;
 
-const NUMBER: Parameter = Parameter::path("incident", bounds::NUMBER, "Its number.", "1");
+const NUMBER: Parameter = Parameter::path("incident", bounds::NUMBER, "Incident number.", "1");
 /// A silent one, so that the example can be tried.
 const SILENT: Parameter = Parameter::path("host", bounds::NAME, "Name or id of a host.", "dead");
 
@@ -35,13 +35,13 @@ pub const OPERATIONS: &[Operation] = &[
         id: "listIncidents",
         needs: Need::Cell(Access::Viewer),
         tag: "availability",
-        summary: "Incidents, the oldest first: those that are open, and the last 1,024 others.",
+        summary: "List all open incidents and the last 1,024 closed ones, oldest first.",
         parameters: &[
             LIST,
             &[
-                named("cluster", "In this cluster alone.", "main"),
-                named("host", "Of the hosts that had this name or id alone.", "dead"),
-                Parameter::query("state", Shape::Word(&["open", "closed"]), "In this state alone."),
+                named("cluster", "Filter by cluster.", "main"),
+                named("host", "Filter by the name or id that the host had at the time.", "dead"),
+                Parameter::query("state", Shape::Word(&["open", "closed"]), "Filter by state."),
                 fields(schema_of::<IncidentView>),
             ],
         ],
@@ -62,7 +62,7 @@ pub const OPERATIONS: &[Operation] = &[
         id: "getIncident",
         needs: Need::Cell(Access::Viewer),
         tag: "availability",
-        summary: "One silence of a host: what was found, and what became of each run there.",
+        summary: "Get an incident: the diagnosis and the outcome for each affected VM.",
         parameters: &[&[NUMBER, fields(schema_of::<IncidentView>)], READ],
         body: None,
         answers: &[ONE],
@@ -76,8 +76,8 @@ pub const OPERATIONS: &[Operation] = &[
         id: "fenceHost",
         needs: Need::Cell(Access::Operator),
         tag: "availability",
-        summary: "Vouches that a silent host is off, so that what it ran starts elsewhere without \
-                  other proof. If it is not off, two may write one volume.",
+        summary: "Declare an unresponsive host powered off, so that its container VMs fail over \
+                  without further proof. If the host is still on, two VMs may write to one volume.",
         parameters: &[&[SILENT], WRITE],
         body: None,
         answers: &[ONE],
@@ -128,12 +128,14 @@ async fn fence(call: Call) -> Result<HttpResponse, Problem> {
     let done_before = done_before.filter(|_| wish.has_done(&fleet, STEP));
     let incident = done_before.or(fleet.incident_of(host.id)).map(|one| one.number);
     let incident = incident.ok_or_else(|| {
-        let detail = format!("{} has no incident; only a silent host is fenced", host.facts.name);
+        let detail = format!("{} has no incident; only an unresponsive host can be \
+                              fenced", host.facts.name);
         Problem::new(Kind::Conflict, detail)
     })?;
     let declare = CommandBody::DeclareDead { incident, proof: Proof::Operator };
     wish.submit(&call.api, EndpointId::SYSTEM, STEP, declare).await?;
-    tracing::warn!(host = %host.id, incident, by = ?wish.principal, "a host is said to be off");
+    tracing::warn!(host = %host.id, incident, by = ?wish.principal, "an operator declared a host \
+        powered off");
     let fleet = newest(&call.api);
     let view = show::incident(&fleet, fleet.incident(incident).ok_or_else(|| gone("incident"))?);
     Ok(done(StatusCode::OK, &revision(&fleet, fleet.index()).0, &view))

@@ -32,13 +32,13 @@ pub const OPERATIONS: &[Operation] = &[
         id: "getAuthority",
         needs: Need::Nothing,
         tag: "join",
-        summary: "Certificates of the cell's authorities, in PEM. Whoever has no other way to know \
-                  them holds them against the digest in a join token.",
+        summary: "Get the cell's CA certificates in PEM. A new host verifies them against the \
+                  digest in its join token.",
         parameters: &[],
         body: None,
         answers: &[Answer {
             status: 200,
-            summary: "One certificate; two during a rotation.",
+            summary: "One certificate, or two during a CA rotation.",
             content: &[Content::Text("text/plain")],
             etag: false,
         }],
@@ -53,7 +53,7 @@ pub const OPERATIONS: &[Operation] = &[
         // The token in the body is what it takes.
         needs: Need::Nothing,
         tag: "join",
-        summary: "Certifies the key of a new machine, for a token to join with.",
+        summary: "Exchange a join token and a signing request for a certificate.",
         parameters: &[],
         body: Some(Body {
             schema: schema_of::<JoinRequest>,
@@ -62,7 +62,7 @@ pub const OPERATIONS: &[Operation] = &[
         }),
         answers: &[Answer {
             status: 200,
-            summary: "Who the machine is now, and its certificate.",
+            summary: "The new identity and its certificate.",
             content: &[Content::Json(schema_of::<JoinedView>)],
             etag: false,
         }],
@@ -82,8 +82,8 @@ pub const OPERATIONS: &[Operation] = &[
         id: "issueCertificate",
         needs: Need::Cell(Access::Admin),
         tag: "join",
-        summary: "Certifies a key. A caller that names its own certificate's holder gets a renewal, \
-                  with the same names and lifetime; nodes and schedulers may ask for that alone.",
+        summary: "Issue a certificate. A caller that names its own subject gets a renewal with the \
+                  same names and lifetime. Nodes and schedulers can only request renewals.",
         parameters: &[],
         body: Some(Body {
             schema: schema_of::<CertificateRequest>,
@@ -144,14 +144,14 @@ async fn issue(call: Call) -> Result<HttpResponse, Problem> {
     }
     revocations::check(role, &identity.id, &fleet)?;
     let directory = authority_directory(&call)?;
-    tracing::info!(%identity, is_renewal = is_own, "a certificate is asked for");
+    tracing::info!(%identity, is_renewal = is_own, "certificate requested");
     let trusted = call.api.tls.authorities_pem().to_owned();
     let sign = move || {
         let authority = Authority::load(&directory).map_err(unusable)?;
         // Or a holder of a leaked key would get a certificate that outlasts the rotation.
         if is_rotating(&trusted, authority.certificate_pem()) {
             let detail =
-                "the authority is being rotated; use `berth ca issue` until that is finished";
+                "the CA is being rotated; use `berth ca issue` until the rotation is finished";
             return Err(Problem::new(Kind::NotSupported, detail));
         }
         let signed = match earlier {
@@ -171,7 +171,7 @@ fn is_rotating(trusted_pem: &str, stored_pem: &str) -> bool {
 
 fn authority_directory(call: &Call) -> Result<PathBuf, Problem> {
     let detail =
-        "this scheduler holds no authority; ask one that has `join.authority` in its configuration";
+        "this scheduler has no CA key; use one that has `join.authority` in its configuration";
     call.api.authority.clone().ok_or_else(|| Problem::new(Kind::NotSupported, detail))
 }
 
@@ -222,14 +222,14 @@ fn refused(error: PkiError) -> Problem {
     if !matches!(error, PkiError::Certificate(_)) {
         return unusable(error);
     }
-    let detail = "signing_request: it is no request that its own key has signed";
+    let detail = "signing_request: not a valid request signed by its own key";
     Problem::new(Kind::Contradiction, detail).at("signing_request")
 }
 
 /// Told to the operator, in the log; to the client it is this scheduler's own trouble.
 fn unusable(error: PkiError) -> Problem {
-    tracing::error!(error = &error as &dyn std::error::Error, "the authority cannot be used");
-    Problem::new(Kind::Internal, "the authority of this scheduler cannot be used; see its log")
+    tracing::error!(error = &error as &dyn std::error::Error, "cannot use the CA");
+    Problem::new(Kind::Internal, "this scheduler cannot use its CA; see its log")
 }
 
 #[cfg(test)]

@@ -29,7 +29,7 @@ pub fn endpoint<'a>(fleet: &'a Fleet, name: &str) -> Result<&'a Endpoint, Proble
     let by_id = || name.parse().ok().and_then(|id| fleet.endpoint(id));
     fleet.endpoint_named(name).or_else(by_id).ok_or_else(|| match name {
         SYSTEM_ENDPOINT => {
-            Problem::not_found("`system` is the cell itself and no endpoint; see /v1/cell")
+            Problem::not_found("`system` is the cell itself, not an endpoint; see /v1/cell")
         }
         name => missing("endpoint", name),
     })
@@ -107,7 +107,7 @@ fn owners(fleet: &Fleet) -> impl Iterator<Item = EndpointId> {
 fn ambiguous(kind: &str, name: &str) -> Problem {
     Problem::new(
         Kind::Ambiguous,
-        format!("several endpoints have a {kind} `{name}`; write endpoint/{name}"),
+        format!("several endpoints have a {kind} `{name}`; use endpoint/{name}"),
     )
 }
 
@@ -136,7 +136,7 @@ pub fn container_vm<'a>(
         Prefixed::None => Err(none()),
         Prefixed::Many => Err(Problem::new(
             Kind::Ambiguous,
-            format!("several ids start with `{wanted}`; write more of it"),
+            format!("several ids start with `{wanted}`; use a longer prefix"),
         )),
     }
 }
@@ -164,7 +164,8 @@ pub fn volume<'a>(caller: &Caller, fleet: &'a Fleet, wanted: &str) -> Result<&'a
 
 pub fn image<'a>(fleet: &'a Fleet, owner: EndpointId, wanted: &str) -> Result<&'a Image, Problem> {
     let none =
-        || Problem::not_found(format!("no image `{wanted}`; docker pull or docker load brings it"));
+        || Problem::not_found(format!("no image `{wanted}`; add it with docker pull or docker \
+            load"));
     let digits = match reference::parse(wanted)? {
         Reference::Tag(tag) => {
             if let Some(image) = fleet.image_by_reference(owner, &tag) {

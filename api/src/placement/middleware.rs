@@ -67,7 +67,7 @@ pub async fn observe(
     let status = response.status().as_u16();
     let seconds = begun.elapsed().as_secs_f64();
     api.metrics.answered(PLACEMENT, method, &route, status, seconds);
-    tracing::debug!(request = %id, method, route, status, "an API request was answered");
+    tracing::debug!(request = %id, method, route, status, "API request completed");
     Ok(response)
 }
 

@@ -139,7 +139,7 @@ struct Api {
 impl Api {
     /// A turn to ask what would be: few are answered at once, so that they cannot starve what is.
     async fn turn(&self) -> Result<OwnedSemaphorePermit, Problem> {
-        turn_of(&self.questions, "others ask such questions; try again in a while").await
+        turn_of(&self.questions, "too many queries are running; try again later").await
     }
 
     /// What speaks to nodes.
@@ -148,7 +148,8 @@ impl Api {
     }
 
     async fn backup_turn(&self) -> Result<OwnedSemaphorePermit, Problem> {
-        turn_of(&self.backups, "others take backups; try again in a while, or another replica")
+        turn_of(&self.backups, "too many backups are running; try again later, or use another \
+                                replica")
             .await
     }
 }
@@ -227,7 +228,7 @@ pub async fn serve(
         tokio::select! {
             ended = server => {
                 if let Err(error) = ended {
-                    tracing::error!(%error, "the placement API ended");
+                    tracing::error!(%error, "the placement API server failed");
                 }
             }
             () = stopped(stopping) => handle.stop(false).await,

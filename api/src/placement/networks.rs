@@ -22,10 +22,11 @@ pub const OPERATIONS: &[Operation] = &[
         id: "listNetworks",
         needs: Need::Cell(Access::Viewer),
         tag: "networks",
-        summary: "Networks, page by page. They carry no labels.",
+        summary: "List the external networks that hosts reach. They have no labels.",
         parameters: &[
             LIST,
-            &[named("host", "That this host reaches.", "host-1"), fields(schema_of::<NetworkView>)],
+            &[named("host", "Filter by a host that can reach \
+                             it.", "host-1"), fields(schema_of::<NetworkView>)],
         ],
         body: None,
         answers: &[Answer {
@@ -44,7 +45,7 @@ pub const OPERATIONS: &[Operation] = &[
         id: "getNetwork",
         needs: Need::Cell(Access::Viewer),
         tag: "networks",
-        summary: "A network, and the hosts that reach it.",
+        summary: "Get an external network and the hosts that reach it.",
         parameters: &[&[NAME, fields(schema_of::<NetworkView>)], READ],
         body: None,
         answers: &[Answer {

@@ -13,17 +13,17 @@ const RESERVED: &AsciiSet = &CONTROLS.add(b' ').add(b'%').add(b'?').add(b'#');
 pub fn parse(text: &str) -> Result<NfsExport, String> {
     let (place, options) = text.split_once('?').unwrap_or((text, ""));
     let place = place.strip_prefix("nfs://").and_then(|place| place.split_once('/'));
-    let (server, path) = place.ok_or("write it as nfs://192.0.2.5/path")?;
+    let (server, path) = place.ok_or("use the form nfs://192.0.2.5/path")?;
     let address = server.parse::<Ipv4Addr>();
-    let server = address.map_err(|_| format!("`{server}` is no IPv4 address"))?;
-    let path = percent_decode_str(path).decode_utf8().map_err(|_| "its path is not UTF-8")?;
+    let server = address.map_err(|_| format!("`{server}` is not an IPv4 address"))?;
+    let path = percent_decode_str(path).decode_utf8().map_err(|_| "the path is not UTF-8")?;
     if path.contains(char::is_control) {
-        return Err("there are control characters in its path".to_owned());
+        return Err("the path contains control characters".to_owned());
     }
     let mut said = BTreeMap::new();
     for (name, value) in form_urlencoded::parse(options.as_bytes()) {
         if said.insert(name.clone(), value).is_some() {
-            return Err(format!("`{name}` is there twice"));
+            return Err(format!("`{name}` is given twice"));
         }
     }
     let mut owner = |name: &str| {
@@ -35,10 +35,10 @@ pub fn parse(text: &str) -> Result<NfsExport, String> {
         None | Some("4.2") => 2,
         Some("4.1") => 1,
         Some("4.0") => 0,
-        Some(other) => return Err(format!("`vers={other}` is none of 4.0, 4.1 and 4.2")),
+        Some(other) => return Err(format!("`vers={other}` is not supported; use 4.0, 4.1 or 4.2")),
     };
     if let Some((name, _)) = said.pop_first() {
-        return Err(format!("`{name}` is not known; there are uid, gid and vers"));
+        return Err(format!("unknown option `{name}`; expected uid, gid or vers"));
     }
     Ok(NfsExport { server, path: format!("/{}", path.trim_end_matches('/')), uid, gid, minor })
 }

@@ -104,7 +104,7 @@ pub(super) fn seal(id: &str, path: &str, fleet: &Fleet) -> String {
 
 pub(super) fn unseal(token: &str, path: &str, fleet: &Fleet) -> Result<String, Problem> {
     let wrong = || {
-        let detail = "page: not a token of an earlier page of this list; start again without it";
+        let detail = "page: not a page token of this list; start again without it";
         Problem::new(Kind::UnknownToken, detail)
     };
     let bytes = URL_SAFE_NO_PAD.decode(token).map_err(|_| wrong())?;
@@ -119,7 +119,7 @@ pub(super) fn unseal(token: &str, path: &str, fleet: &Fleet) -> Result<String, P
     if place[8..] != self::place(fleet)[8..] {
         return Err(Problem::new(
             Kind::Gone,
-            "page: the cell was restored since that page; start again without the token",
+            "page: the cell was restored after this token was issued; start again without it",
         ));
     }
     String::from_utf8(id.to_vec()).map_err(|_| wrong())

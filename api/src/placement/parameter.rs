@@ -209,7 +209,7 @@ impl Ready {
                 }
                 match &self.pattern {
                     Some(pattern) if !pattern.is_match(value) => {
-                        wrong(format!("a text that matches {pattern}"))
+                        wrong(format!("a string that matches {pattern}"))
                     }
                     Some(_) | None => Ok(()),
                 }
@@ -220,7 +220,7 @@ impl Ready {
                     Some(name) => {
                         let name: String = name.chars().take(80).collect();
                         let known = self.fields.join(", ");
-                        wrong(format!("names of members, not `{name}`; there are: {known}"))
+                        wrong(format!("field names, not `{name}`; the fields are: {known}"))
                     }
                     None if value.split(',').count() > FIELDS_MAX => {
                         wrong(format!("at most {FIELDS_MAX} names"))
@@ -237,12 +237,13 @@ impl Ready {
 pub const CONSISTENCY: Parameter = Parameter::query(
     "consistency",
     Shape::Word(&["linearizable", "stale"]),
-    "Whether the answer must hold everything acknowledged before, or may be what the asked \
-     replica has.",
+    "`linearizable` includes every write acknowledged so far. `stale` returns the replica's local \
+     state.",
 );
 
 pub const DRY_RUN: Parameter =
-    Parameter::query("dry_run", Shape::Truth, "Decide and explain, but change nothing.");
+    Parameter::query("dry_run", Shape::Truth, "Return the decision and its explanation without \
+        changing anything.");
 
 /// The longest that an answer is waited for.
 pub const WAIT_SECONDS_MAX: u64 = 300;
@@ -250,11 +251,12 @@ pub const WAIT_SECONDS_MAX: u64 = 300;
 pub const WAIT: Parameter = Parameter::query(
     "wait",
     Shape::Wait { seconds_max: WAIT_SECONDS_MAX },
-    "Answer once what is asked for is so, or after so many seconds; true waits as long as the \
-     server may.",
+    "Wait for the operation to complete, for at most this many seconds. `true` waits up to the \
+     server's limit.",
 );
 
-pub const FORCE: Parameter = Parameter::query("force", Shape::Truth, "End what runs.");
+pub const FORCE: Parameter = Parameter::query("force", Shape::Truth, "Kill the container VM if it \
+    is running.");
 
 /// One entity tag or several, or `*`.
 const TAG: Shape = Shape::Text { least: 1, most: 1024, pattern: "^[!-~]([ -~]*[!-~])?$" };
@@ -262,20 +264,20 @@ const TAG: Shape = Shape::Text { least: 1, most: 1024, pattern: "^[!-~]([ -~]*[!
 pub const IF_NONE_MATCH: Parameter = Parameter::header(
     "If-None-Match",
     TAG,
-    "The ETag of an earlier answer: 304 if nothing changed since.",
+    "ETag of an earlier response. Returns 304 if nothing has changed.",
 );
 
 pub const IF_MATCH: Parameter = Parameter::header(
     "If-Match",
     TAG,
-    "An ETag or a `modified` of the object, in quotes: the change is made only if the object was \
-     not changed since.",
+    "An ETag, or the object's `modified` value, in quotes. The request fails if the object has \
+     changed since.",
 );
 
 pub const IDEMPOTENCY_KEY: Parameter = Parameter::header(
     "Idempotency-Key",
     Shape::Text { least: 1, most: 255, pattern: "^[!-~]+$" },
-    "Two requests with one key have one effect, for ten minutes.",
+    "Requests with the same key take effect once. Keys are remembered for ten minutes.",
 );
 
 /// Of every read.
@@ -287,12 +289,12 @@ pub const LIST: &[Parameter] = &[
     Parameter::query(
         "limit",
         Shape::Number { least: 1, most: super::page::LIMIT_MAX },
-        "Objects on a page; 100 if absent.",
+        "Objects per page. Defaults to 100.",
     ),
     Parameter::query(
         "page",
         Shape::Text { least: 1, most: 512, pattern: "^[A-Za-z0-9_-]+$" },
-        "The `next` of the page before.",
+        "The `next` token of the previous page.",
     ),
     Parameter::query(
         "label",
@@ -304,7 +306,7 @@ pub const LIST: &[Parameter] = &[
             pattern: "^[A-Za-z0-9_][A-Za-z0-9_./:-]*(=[^\\u0000]*)?$",
             times: 8,
         },
-        "`name` or `name=value`; all must be there.",
+        "Filter by label, as `name` or `name=value`. All must match.",
     ),
 ];
 pub const WRITE: &[Parameter] = &[IDEMPOTENCY_KEY];
@@ -315,7 +317,7 @@ pub const fn fields(of: SchemaOf) -> Parameter {
     Parameter::query(
         "fields",
         Shape::Fields(of),
-        "Show these members alone: names between commas, dots between levels.",
+        "Return only these fields. Separate names with commas and nested fields with dots.",
     )
 }
 

@@ -45,7 +45,7 @@ const ONE: Answer = Answer {
 
 const DECIDED: Answer = Answer {
     status: 200,
-    summary: "Where each would go, or why nowhere; nothing is held.",
+    summary: "The placement of each request, or why there is none. Nothing is reserved.",
     content: &[Content::Json(schema_of::<PlacementsView>)],
     etag: false,
 };
@@ -57,14 +57,14 @@ pub const OPERATIONS: &[Operation] = &[
         id: "listPlacements",
         needs: Need::Cell(Access::Viewer),
         tag: "placements",
-        summary: "Places that are held, page by page.",
+        summary: "List reservations.",
         parameters: &[
             LIST,
             &[
-                named("endpoint", "Of this endpoint alone.", "default"),
-                named("host", "On this host.", "host-1"),
-                named("cluster", "On the hosts of this cluster.", "main"),
-                named("gang", "Of this gang.", "gang-00000000000000000000000000000001"),
+                named("endpoint", "Filter by endpoint.", "default"),
+                named("host", "Filter by host.", "host-1"),
+                named("cluster", "Filter by cluster.", "main"),
+                named("gang", "Filter by gang.", "gang-00000000000000000000000000000001"),
                 fields(schema_of::<ReservationView>),
             ],
         ],
@@ -85,8 +85,8 @@ pub const OPERATIONS: &[Operation] = &[
         id: "createPlacements",
         needs: Need::Cell(Access::Operator),
         tag: "placements",
-        summary: "Decides host and datastores of one request, a batch or a gang; holds them if \
-                  asked to.",
+        summary: "Choose hosts and datastores for one request, a batch or a gang, and optionally \
+                  reserve them.",
         parameters: &[&[DRY_RUN, WAIT], WRITE],
         body: Some(Body {
             schema: schema_of::<PlacementRequest>,
@@ -96,7 +96,8 @@ pub const OPERATIONS: &[Operation] = &[
         }),
         answers: &[
             DECIDED,
-            Answer { status: 201, summary: "Where each is held, or why nowhere.", ..DECIDED },
+            Answer { status: 201, summary: "The reservation of each request, or why there is \
+                none.", ..DECIDED },
         ],
         problems: &[
             Kind::NotFound,
@@ -134,7 +135,7 @@ pub const OPERATIONS: &[Operation] = &[
         id: "getPlacement",
         needs: Need::Cell(Access::Viewer),
         tag: "placements",
-        summary: "A place that is held.",
+        summary: "Get a reservation.",
         parameters: &[
             &[
                 id("reservation-00000000000000000000000000000001"),
@@ -154,7 +155,7 @@ pub const OPERATIONS: &[Operation] = &[
         id: "patchPlacement",
         needs: Need::Cell(Access::Operator),
         tag: "placements",
-        summary: "Holds a place for so long from now, or until it is released.",
+        summary: "Set a reservation's expiry, or keep it until it is released.",
         parameters: &[&[id("reservation-00000000000000000000000000000002")], CHANGE],
         body: Some(Body {
             schema: schema_of::<ExtendRequest>,
@@ -172,10 +173,11 @@ pub const OPERATIONS: &[Operation] = &[
         id: "deletePlacement",
         needs: Need::Cell(Access::Operator),
         tag: "placements",
-        summary: "Gives a place back.",
+        summary: "Release a reservation.",
         parameters: &[&[id("reservation-00000000000000000000000000000003")], CHANGE],
         body: None,
-        answers: &[Answer { status: 204, summary: "It is gone.", content: &[], etag: false }],
+        answers: &[Answer { status: 204, summary: "The object was \
+            removed.", content: &[], etag: false }],
         problems: &[Kind::Conflict],
         links: &[],
         handler: handler!(release),
@@ -228,20 +230,20 @@ async fn create(call: Call) -> Result<HttpResponse, Problem> {
     let wish = Wish::read(&call);
     let body: PlacementRequest = call.body()?;
     if body.hold_seconds.is_some() && !body.reserve {
-        let detail = "hold_seconds: nothing is held without `reserve`";
+        let detail = "hold_seconds: requires `reserve`";
         return Err(Problem::new(Kind::Contradiction, detail).at("hold_seconds"));
     }
     let dry_run = call.truth("dry_run");
     let hold = body.reserve && !dry_run;
     if call.wait().is_some() && !hold {
-        let detail = "wait: only for a place that is to be held is there something to wait for";
+        let detail = "wait: requires `reserve`, and cannot be combined with `dry_run`";
         return Err(Problem::new(Kind::Contradiction, detail));
     }
     let (form, items) = match (body.request, body.batch, body.gang) {
         (Some(one), _, _) => (Form::One, vec![one]),
         (None, Some(items), _) => (Form::Batch, items),
         (None, None, Some(items)) => (Form::Gang, items),
-        (None, None, None) => return Err(Problem::bad("nothing is asked for")),
+        (None, None, None) => return Err(Problem::bad("specify one of request, batch and gang")),
     };
     let resolved = |fleet: &Fleet| {
         let owner = lookup::owner(fleet, body.endpoint.as_deref())?;
@@ -292,8 +294,8 @@ fn trouble(error: SubmitError) -> Problem {
     match error {
         SubmitError::Rejected(Rejection::OtherReservation(_)) => Rejection::KeyReused.into(),
         SubmitError::Rejected(Rejection::NoSuchReservation(_)) => {
-            let detail = "what was held under this idempotency key has been let go of since; ask for \
-                          another place under another key";
+            let detail = "the reservation made with this idempotency key has ended; use a new key \
+                          to request another";
             Problem::new(Kind::Conflict, detail)
         }
         SubmitError::Rejected(_)

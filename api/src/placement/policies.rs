@@ -40,7 +40,7 @@ pub const OPERATIONS: &[Operation] = &[
         id: "listPolicies",
         needs: Need::Cell(Access::Viewer),
         tag: "policies",
-        summary: "Policies of all clusters, page by page.",
+        summary: "List the policies of all clusters.",
         parameters: &[LIST, &[fields(schema_of::<ClusterPolicyView>)]],
         body: None,
         answers: &[Answer {
@@ -59,7 +59,7 @@ pub const OPERATIONS: &[Operation] = &[
         id: "getPolicy",
         needs: Need::Cell(Access::Viewer),
         tag: "policies",
-        summary: "The policy of one cluster.",
+        summary: "Get a cluster's policy.",
         parameters: &[&[NAME, fields(schema_of::<ClusterPolicyView>)], READ],
         body: None,
         answers: &[ONE],
@@ -73,7 +73,7 @@ pub const OPERATIONS: &[Operation] = &[
         id: "putPolicy",
         needs: Need::Cell(Access::Admin),
         tag: "policies",
-        summary: "Sets the policy of a cluster; what is not said takes its default.",
+        summary: "Replace a cluster's policy. Omitted fields take their default.",
         parameters: &[&[NAME], CHANGE],
         body: Some(Body {
             schema: schema_of::<PolicyRequest>,
@@ -138,7 +138,7 @@ fn set(fleet: &Fleet, cluster: ClusterId, wanted: PolicyRequest) -> Result<Comma
     match ports {
         PortHosts::EveryHost => Ok(CommandBody::SetPolicy { cluster, policy }),
         PortHosts::WhereItRuns => {
-            let detail = "published_ports: some schedulers run an older release; leave it out";
+            let detail = "published_ports: some schedulers run an older release; omit it";
             Err(Problem::new(Kind::NotSupported, detail).at("published_ports"))
         }
     }
@@ -151,8 +151,8 @@ pub fn policy_of_new(fleet: &Fleet, wanted: PolicyRequest) -> Result<ClusterPoli
     match wanted.published_ports {
         None | Some(PortHosts::EveryHost) => policy(fleet, wanted, cpu_model),
         Some(PortHosts::WhereItRuns) => {
-            let detail = "policy.published_ports: it is set once the cluster is there, by \
-                          PUT /v1/policies/{cluster}";
+            let detail = "policy.published_ports: create the cluster first, then set it with PUT \
+                          /v1/policies/{cluster}";
             Err(Problem::new(Kind::Contradiction, detail).at("policy.published_ports"))
         }
     }
@@ -163,7 +163,8 @@ fn policy(fleet: &Fleet, wanted: PolicyRequest, cpu_model: &str) -> Result<Clust
     let cpu_model = wanted.cpu_model.unwrap_or_else(|| cpu_model.to_owned());
     let is_new = cpu_model == AUTO || CpuLevel::named(&cpu_model).is_some();
     if (is_new || cpu_model.contains(',')) && fleet.feature_level() < FeatureLevel::CPU_LEVELS {
-        let detail = "cpu_model: some schedulers run an older release; name one of QEMU's models, without flags";
+        let detail = "cpu_model: some schedulers run an older release; use a QEMU CPU model \
+                      without flags";
         return Err(Problem::new(Kind::NotSupported, detail).at("cpu_model"));
     }
     let default = ClusterPolicy::default();

@@ -17,19 +17,20 @@ const fn replica(example: &'static str) -> Parameter {
         name: "replica",
         place: Place::Path,
         shape: Shape::Number { least: 1, most: bounds::REPLICA_MAX },
-        summary: "Number of a replica.",
+        summary: "Replica number.",
         example: Some(example),
     }
 }
 
 const COMPLETE: Answer = Answer {
     status: 200,
-    summary: "The replicas, which are as wanted.",
+    summary: "The replicas. The change is complete.",
     content: &[Content::Json(schema_of::<ReplicasView>)],
     etag: false,
 };
 const BEGUN: Answer =
-    Answer { status: 202, summary: "The replicas; the change goes on by itself.", ..COMPLETE };
+    Answer { status: 202, summary: "The replicas. The change continues in the \
+        background.", ..COMPLETE };
 
 const NEW: Body = Body {
     schema: schema_of::<ReplicaRequest>,
@@ -44,7 +45,7 @@ pub const OPERATIONS: &[Operation] = &[
         id: "listReplicas",
         needs: Need::Cell(Access::Viewer),
         tag: "replicas",
-        summary: "The cell's replicas, as their leader sees them.",
+        summary: "List the cell's replicas as the leader sees them.",
         parameters: &[],
         body: None,
         answers: &[Answer { summary: "The replicas.", ..COMPLETE }],
@@ -58,7 +59,7 @@ pub const OPERATIONS: &[Operation] = &[
         id: "addReplica",
         needs: Need::Cell(Access::Admin),
         tag: "replicas",
-        summary: "Lets a scheduler with an empty disk in: it learns the state, then gets a vote.",
+        summary: "Add a scheduler with an empty disk. It becomes a voter after it catches up.",
         parameters: &[&[WAIT], WRITE],
         body: Some(NEW),
         answers: &[COMPLETE, BEGUN],
@@ -72,7 +73,7 @@ pub const OPERATIONS: &[Operation] = &[
         id: "removeReplica",
         needs: Need::Cell(Access::Admin),
         tag: "replicas",
-        summary: "Removes a replica, if the others can go on without it.",
+        summary: "Remove a replica, if the others keep a quorum without it.",
         parameters: &[&[replica("7"), WAIT], WRITE],
         body: None,
         answers: &[COMPLETE, BEGUN],
@@ -86,7 +87,7 @@ pub const OPERATIONS: &[Operation] = &[
         id: "replaceReplica",
         needs: Need::Cell(Access::Admin),
         tag: "replicas",
-        summary: "Puts a scheduler with an empty disk in the place of a replica, dead or alive.",
+        summary: "Replace a live or dead replica with a scheduler that has an empty disk.",
         parameters: &[&[replica("1"), WAIT], WRITE],
         body: Some(NEW),
         answers: &[COMPLETE, BEGUN],
@@ -100,7 +101,7 @@ pub const OPERATIONS: &[Operation] = &[
         id: "transferLeadership",
         needs: Need::Cell(Access::Admin),
         tag: "replicas",
-        summary: "Hands the leadership to a replica.",
+        summary: "Transfer leadership to a replica.",
         parameters: &[&[replica("1"), WAIT], WRITE],
         body: None,
         answers: &[COMPLETE, BEGUN],
@@ -134,7 +135,8 @@ async fn transfer(call: Call) -> Result<HttpResponse, Problem> {
 }
 
 fn named(call: &Call) -> Result<u64, Problem> {
-    call.number("replica").ok_or_else(|| Problem::not_found("a replica has a number"))
+    call.number("replica").ok_or_else(|| Problem::not_found("a replica is identified by its \
+        number"))
 }
 
 fn newcomer(call: &Call) -> Result<(u64, SocketAddr), Problem> {
@@ -145,7 +147,7 @@ fn newcomer(call: &Call) -> Result<(u64, SocketAddr), Problem> {
 }
 
 async fn change(call: &Call, change: Change) -> Result<HttpResponse, Problem> {
-    tracing::info!(?change, "a client changes the replicas");
+    tracing::info!(?change, "replica change requested");
     let group = call.api.scheduler.change_group(change, call.wait()).await?;
     let mut answer = match change.is_complete(&group.members, group.leader) {
         true => HttpResponse::Ok(),

@@ -45,7 +45,7 @@ fn demand(
     {
         return Err(contradiction(
             "memory_bytes",
-            format!("{whole} of machine memory do not hold {memory} beside the guest's own"),
+            format!("{whole} of VM memory cannot fit {memory} plus the guest's overhead"),
         ));
     }
     let cluster = wanted.cluster.as_deref().map(|name| lookup::cluster(fleet, name));
@@ -71,15 +71,15 @@ fn demand(
     };
     if demand.memory_reservation > demand.memory_class() {
         let class = demand.memory_class();
-        let detail = format!("it is more than the machine's whole memory of {class}");
+        let detail = format!("exceeds the VM's total memory of {class}");
         return Err(contradiction("memory_reservation_bytes", detail));
     }
     if demand.disk == Bytes::ZERO && !demand.datastore_labels.is_empty() {
-        let detail = "there is no delta disk that they could be asked of; name `disk_bytes`";
+        let detail = "the request has no delta disk; set `disk_bytes`";
         return Err(contradiction("datastore_labels", detail.to_owned()));
     }
     if demand.disk == Bytes::ZERO && demand.datastore.is_some() {
-        let detail = "there is no delta disk to put there; name `disk_bytes`";
+        let detail = "the request has no delta disk; set `disk_bytes`";
         return Err(contradiction("datastore", detail.to_owned()));
     }
     Ok(demand)
@@ -103,7 +103,7 @@ pub fn placement(
     let mut names = BTreeSet::new();
     for disk in disks {
         if !names.insert(disk.name.clone()) {
-            let detail = format!("disks: `{}` is there twice", disk.name);
+            let detail = format!("disks: `{}` is given twice", disk.name);
             return Err(Problem::new(Kind::Contradiction, detail).at("disks"));
         }
         demand.disks.push(disk_demand(fleet, disk)?);
@@ -200,7 +200,7 @@ fn network(
         Some(NetworkKind::Egress) | None if known => Ok(outbound(owner)),
         Some(NetworkKind::Egress) | None => Ok(NetworkMode::Egress),
         Some(NetworkKind::Attached) => {
-            let detail = "networks are joined through the Docker API";
+            let detail = "networks can only be attached through the Docker API";
             Err(Problem::new(Kind::NotSupported, detail).at("network"))
         }
     }
@@ -266,7 +266,7 @@ mod tests {
         assert_eq!(network(Some(NetworkKind::None), true), Ok(NetworkMode::None));
         let problem = network(Some(NetworkKind::Attached), true).unwrap_err();
         assert_eq!(problem.at.as_deref(), Some("network"));
-        assert_eq!(problem.detail, "networks are joined through the Docker API");
+        assert_eq!(problem.detail, "networks can only be attached through the Docker API");
     }
 
     #[test]

@@ -25,12 +25,12 @@ pub const OPERATIONS: &[Operation] = &[
         id: "listRevocations",
         needs: Need::Cell(Access::Admin),
         tag: "revocations",
-        summary: "Whose certificates count no longer.",
+        summary: "List certificate revocations.",
         parameters: &[],
         body: None,
         answers: &[Answer {
             status: 200,
-            summary: "The revocations, by holder.",
+            summary: "The revocations, by certificate subject.",
             content: &[Content::Json(schema_of::<RevocationsView>)],
             etag: false,
         }],
@@ -44,7 +44,7 @@ pub const OPERATIONS: &[Operation] = &[
         id: "revokeCertificates",
         needs: Need::Cell(Access::Admin),
         tag: "revocations",
-        summary: "Revokes the certificates that a holder was given until then, or until now.",
+        summary: "Revoke a subject's certificates issued up to a given time, by default now.",
         parameters: &[WRITE],
         body: Some(Body {
             schema: schema_of::<RevocationRequest>,
@@ -53,7 +53,7 @@ pub const OPERATIONS: &[Operation] = &[
         }),
         answers: &[Answer {
             status: 200,
-            summary: "They are refused from now on; later ones are not.",
+            summary: "The certificates are revoked. Certificates issued later are valid.",
             content: &[Content::Json(schema_of::<RevocationView>)],
             etag: false,
         }],
@@ -86,7 +86,7 @@ async fn revoke(call: Call) -> Result<HttpResponse, Problem> {
     tracing::info!(%holder, by = ?wish.principal, "certificates were revoked");
     let fleet = newest(&call.api);
     let shown = fleet.revocations().get(&holder).and_then(|one| show(&holder, one));
-    let shown = shown.ok_or_else(|| Problem::not_found("the revocation is over already"))?;
+    let shown = shown.ok_or_else(|| Problem::not_found("the revocation has already expired"))?;
     Ok(HttpResponse::Ok().json(shown))
 }
 
@@ -95,15 +95,15 @@ pub(super) fn check(role: CertifiedRole, id: &str, fleet: &Fleet) -> Result<(), 
     let wrong = |detail: &str| Err(Problem::new(Kind::Contradiction, detail).at("id"));
     match role {
         CertifiedRole::Endpoint if fleet.endpoint_named(id).is_none() => {
-            Err(Problem::not_found(format!("no endpoint has the name `{id}`")))
+            Err(Problem::not_found(format!("no endpoint named `{id}`")))
         }
         CertifiedRole::Scheduler if id.parse::<u64>().is_err() => {
-            wrong("id: a scheduler's is the number of its replica")
+            wrong("id: a scheduler's id is its replica number")
         }
         CertifiedRole::Node | CertifiedRole::Keeper | CertifiedRole::Switch
             if id.parse::<HostId>().is_err() =>
         {
-            wrong("id: a process of a host has that host's id, host-…")
+            wrong("id: a node, keeper or switch has the id of its host, host-…")
         }
         CertifiedRole::Scheduler
         | CertifiedRole::Node

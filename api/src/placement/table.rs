@@ -225,7 +225,7 @@ fn other_method(request: &HttpRequest, allow: &str) -> HttpResponse {
     let mut response = if request.method() == Method::OPTIONS {
         HttpResponse::NoContent().finish()
     } else {
-        let detail = format!("{} is not known here; there are: {allow}", request.method());
+        let detail = format!("method {} is not allowed; use one of: {allow}", request.method());
         Problem::new(Kind::MethodNotAllowed, detail).error_response()
     };
     if let Ok(value) = HeaderValue::from_str(allow) {

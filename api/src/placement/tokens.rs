@@ -25,7 +25,7 @@ pub const OPERATIONS: &[Operation] = &[
         id: "listTokens",
         needs: Need::Cell(Access::Admin),
         tag: "tokens",
-        summary: "Tokens without their secrets, page by page.",
+        summary: "List tokens, without their secrets.",
         parameters: &[LIST, &[fields(schema_of::<TokenView>)]],
         body: None,
         answers: &[Answer {
@@ -44,7 +44,7 @@ pub const OPERATIONS: &[Operation] = &[
         id: "createToken",
         needs: Need::Cell(Access::Admin),
         tag: "tokens",
-        summary: "Makes a token, and shows its secret this once.",
+        summary: "Create a token. Its secret is returned only once.",
         // No idempotency key: the answer to a repeated request could not hold the secret again.
         parameters: &[],
         body: Some(Body {
@@ -74,10 +74,11 @@ pub const OPERATIONS: &[Operation] = &[
         id: "deleteToken",
         needs: Need::Cell(Access::Admin),
         tag: "tokens",
-        summary: "Revokes a token: from now on every replica refuses it.",
+        summary: "Revoke a token. Every replica rejects it from then on.",
         parameters: &[&[NAME]],
         body: None,
-        answers: &[Answer { status: 204, summary: "It is gone.", content: &[], etag: false }],
+        answers: &[Answer { status: 204, summary: "The object was \
+            removed.", content: &[], etag: false }],
         problems: &[Kind::Unconfirmed],
         links: &[],
         handler: handler!(revoke),
@@ -122,7 +123,7 @@ async fn create(call: Call) -> Result<HttpResponse, Problem> {
     let api = &call.api;
     let create = CommandBody::CreateToken(Box::new(new));
     wish.submit(api, EndpointId::SYSTEM, "create token", create).await?;
-    tracing::info!(token = %id, by = ?wish.principal, "a token was made");
+    tracing::info!(token = %id, by = ?wish.principal, "a token was created");
     let fleet = newest(api);
     let token = fleet.token(id).ok_or_else(|| gone("token"))?;
     let view = NewTokenView { token: show::token(&fleet, token), secret };
@@ -138,15 +139,16 @@ fn granted(wanted: &GrantView, endpoint: EndpointId) -> Result<Grant, Problem> {
         GrantView::JoinNode { host: None, uses } => (Joiner::NewHost, *uses),
         GrantView::JoinNode { host: Some(host), uses: 1 } => match host.parse() {
             Ok(host) => (Joiner::Host(host), 1),
-            Err(_) => return contradiction("grant.host", "grant.host: it is no id of a host"),
+            Err(_) => return contradiction("grant.host", "grant.host: not a host id"),
         },
         GrantView::JoinNode { host: Some(_), .. } => {
-            return contradiction("grant.uses", "grant.uses: one host joins once");
+            return contradiction("grant.uses", "grant.uses: must be 1 for a token that names a \
+                host");
         }
         GrantView::JoinScheduler { replica } => (Joiner::Replica(*replica), 1),
     };
     if endpoint != EndpointId::SYSTEM {
-        return contradiction("endpoint", "endpoint: machines join the cell, not an endpoint");
+        return contradiction("endpoint", "endpoint: a join token cannot be limited to an endpoint");
     }
     Ok(Grant::Join { process, left })
 }

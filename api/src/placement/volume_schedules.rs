@@ -22,11 +22,12 @@ const ENDPOINT: Parameter =
 const NAME: Parameter = Parameter::path(
     "name",
     bounds::NAME,
-    "What its snapshots and backups are called by.",
+    "Schedule name, used as the prefix of its snapshots and backups.",
     "nightly",
 );
 const SPARE: Parameter =
-    Parameter::path("name", bounds::NAME, "What its snapshots and backups are called by.", "spare");
+    Parameter::path("name", bounds::NAME, "Schedule name, used as the prefix of its snapshots and \
+        backups.", "spare");
 
 const ONE: Answer = Answer {
     status: 200,
@@ -42,7 +43,7 @@ pub const OPERATIONS: &[Operation] = &[
         id: "listVolumeSchedules",
         needs: Need::Cell(Access::Viewer),
         tag: "volume-schedules",
-        summary: "Schedules for an endpoint's volumes, page by page. They carry no labels.",
+        summary: "List an endpoint's volume schedules. They have no labels.",
         parameters: &[&[ENDPOINT], LIST, &[fields(schema_of::<VolumeScheduleView>)]],
         body: None,
         answers: &[Answer {
@@ -61,7 +62,7 @@ pub const OPERATIONS: &[Operation] = &[
         id: "getVolumeSchedule",
         needs: Need::Cell(Access::Viewer),
         tag: "volume-schedules",
-        summary: "A schedule for an endpoint's volumes.",
+        summary: "Get a volume schedule.",
         parameters: &[&[ENDPOINT, NAME, fields(schema_of::<VolumeScheduleView>)], READ],
         body: None,
         answers: &[ONE],
@@ -75,7 +76,7 @@ pub const OPERATIONS: &[Operation] = &[
         id: "putVolumeSchedule",
         needs: Need::Cell(Access::Admin),
         tag: "volume-schedules",
-        summary: "Has snapshots or backups made of an endpoint's volumes, again and again.",
+        summary: "Set a schedule of periodic snapshots or backups for an endpoint's volumes.",
         parameters: &[&[ENDPOINT, NAME], WRITE],
         body: Some(Body {
             schema: schema_of::<VolumeScheduleRequest>,
@@ -94,10 +95,11 @@ pub const OPERATIONS: &[Operation] = &[
         id: "deleteVolumeSchedule",
         needs: Need::Cell(Access::Admin),
         tag: "volume-schedules",
-        summary: "Takes a schedule away; what it made stays.",
+        summary: "Remove a schedule. Its snapshots and backups are kept.",
         parameters: &[&[ENDPOINT, SPARE], WRITE],
         body: None,
-        answers: &[Answer { status: 204, summary: "It is gone.", content: &[], etag: false }],
+        answers: &[Answer { status: 204, summary: "The object was \
+            removed.", content: &[], etag: false }],
         problems: &[Kind::Conflict, Kind::LowSpace],
         links: &[],
         handler: handler!(delete),

@@ -21,9 +21,10 @@ use std::collections::BTreeMap;
 const ENDPOINT: Parameter =
     Parameter::path("endpoint", bounds::NAME, "Name or id of an endpoint.", "default");
 const LABEL: Parameter =
-    Parameter::path("label", bounds::NAME, "By which clients choose the store.", "default");
+    Parameter::path("label", bounds::NAME, "Label that clients use to select the \
+        store.", "default");
 const SPARE: Parameter =
-    Parameter::path("label", bounds::NAME, "By which clients choose the store.", "spare");
+    Parameter::path("label", bounds::NAME, "Label that clients use to select the store.", "spare");
 
 /// Of volumes whose client names none, where the store does not say either.
 const CAPACITY: Bytes = Bytes::gib(1);
@@ -42,7 +43,7 @@ pub const OPERATIONS: &[Operation] = &[
         id: "listVolumeStores",
         needs: Need::Cell(Access::Viewer),
         tag: "volume-stores",
-        summary: "Stores for an endpoint's volumes, page by page. They carry no labels.",
+        summary: "List an endpoint's volume stores. They have no labels.",
         parameters: &[&[ENDPOINT], LIST, &[fields(schema_of::<VolumeStoreView>)]],
         body: None,
         answers: &[Answer {
@@ -61,7 +62,7 @@ pub const OPERATIONS: &[Operation] = &[
         id: "getVolumeStore",
         needs: Need::Cell(Access::Viewer),
         tag: "volume-stores",
-        summary: "A store for an endpoint's volumes.",
+        summary: "Get a volume store.",
         parameters: &[&[ENDPOINT, LABEL, fields(schema_of::<VolumeStoreView>)], READ],
         body: None,
         answers: &[ONE],
@@ -75,7 +76,7 @@ pub const OPERATIONS: &[Operation] = &[
         id: "putVolumeStore",
         needs: Need::Cell(Access::Admin),
         tag: "volume-stores",
-        summary: "Says where an endpoint's new volumes go; those that are there stay where they are.",
+        summary: "Set where an endpoint's new volumes are created. Existing volumes do not move.",
         parameters: &[&[ENDPOINT, LABEL], WRITE],
         body: Some(Body {
             schema: schema_of::<VolumeStoreRequest>,
@@ -93,10 +94,11 @@ pub const OPERATIONS: &[Operation] = &[
         id: "deleteVolumeStore",
         needs: Need::Cell(Access::Admin),
         tag: "volume-stores",
-        summary: "Takes a store away; its volumes stay.",
+        summary: "Remove a volume store. Its volumes are kept.",
         parameters: &[&[ENDPOINT, SPARE], WRITE],
         body: None,
-        answers: &[Answer { status: 204, summary: "It is gone.", content: &[], etag: false }],
+        answers: &[Answer { status: 204, summary: "The object was \
+            removed.", content: &[], etag: false }],
         problems: &[Kind::Conflict, Kind::LowSpace],
         links: &[],
         handler: handler!(delete),
@@ -162,7 +164,7 @@ fn store(
             ("quota_bytes", quota_bytes.is_some()),
         ];
         if let Some((member, _)) = beside.into_iter().find(|(_, is_said)| *is_said) {
-            return Err(wrong(member, "a store on NFS has none; leave it out"));
+            return Err(wrong(member, "does not apply to an NFS store; omit it"));
         }
         let export = nfs::parse(&export).map_err(|reason| wrong("nfs", &reason))?;
         let place = StorePlace::Nfs(export);
@@ -174,7 +176,7 @@ fn store(
             StorePlace::Datastore { datastore: lookup::datastore(fleet, &name)?.id, folder }
         }
         (None, Some(class)) => StorePlace::Class { class, folder },
-        (None, None) => return Err(wrong("datastore", "say where volumes go")),
+        (None, None) => return Err(wrong("datastore", "specify one of datastore, class and nfs")),
     };
     let capacity = capacity_bytes.map_or(CAPACITY, Bytes);
     Ok(VolumeStore { place, capacity, quota: quota_bytes.map(Bytes) })

@@ -19,7 +19,7 @@ pub const OPERATIONS: &[Operation] = &[Operation {
     id: "askWhatIf",
     needs: Need::Cell(Access::Viewer),
     tag: "capacity",
-    summary: "Where everything on some hosts would go if they were lost, or one was drained.",
+    summary: "Simulate the failure of some hosts, or the drain of one.",
     parameters: &[],
     body: Some(Body {
         schema: schema_of::<WhatIfRequest>,
@@ -28,7 +28,7 @@ pub const OPERATIONS: &[Operation] = &[Operation {
     }),
     answers: &[Answer {
         status: 200,
-        summary: "What would move, and where to.",
+        summary: "The resulting moves and their destinations.",
         content: &[Content::Json(schema_of::<WhatIfView>)],
         etag: false,
     }],
@@ -48,10 +48,10 @@ async fn ask(call: Call) -> Result<HttpResponse, Problem> {
             Question::LoseHosts { hosts }
         }
         (None, Some(name)) => Question::Drain { host: host(name)? },
-        (None, None) => return Err(Problem::bad("nothing is asked")),
+        (None, None) => return Err(Problem::bad("specify one of lose and drain")),
     };
     let Found::Moves(found) = ask_in_turn(&call, question).await? else {
-        return Err(Problem::new(Kind::Internal, "the answer is to another question"));
+        return Err(Problem::new(Kind::Internal, "the scheduler returned the wrong kind of result"));
     };
     let moves: Vec<MoveView> = found.moves.iter().map(|one| shown(fleet, one)).collect();
     let placed = moves.iter().filter(|one| one.to.is_some()).count();

@@ -116,7 +116,8 @@ impl Wish {
         condition: Option<Condition>,
         body: CommandBody,
     ) -> Result<Accepted, Problem> {
-        tracing::debug!(request = %self.request_id, command = body.name(), "an API client asks");
+        tracing::debug!(request = %self.request_id, command = body.name(), "submitting an API \
+            command");
         let request = Request {
             principal: self.principal.clone(),
             endpoint,
@@ -170,13 +171,13 @@ pub fn seen(fleet: &Fleet, tags: &str) -> Result<Revision, Problem> {
     let seen =
         seen.max_by_key(|seen| seen.as_ref().map(|seen| (seen.incarnation, seen.index)).ok());
     let Some(Ok(seen)) = seen else {
-        let detail = "If-Match: this cell gave no such ETag out; read the object again";
+        let detail = "If-Match: this cell did not issue that ETag; read the object again";
         return Err(Problem::new(Kind::ConditionFailed, detail));
     };
     if seen.incarnation != fleet.incarnation() {
         return Err(Problem::new(
             Kind::ConditionFailed,
-            "If-Match: the cell was restored since that was read; read it again",
+            "If-Match: the cell was restored after that ETag was issued; read the object again",
         ));
     }
     Ok(seen)
@@ -185,7 +186,8 @@ pub fn seen(fleet: &Fleet, tags: &str) -> Result<Revision, Problem> {
 /// A revision that a client gave back.
 pub fn held(fleet: &Fleet, text: &str, what: &str) -> Result<Revision, Problem> {
     let unknown =
-        || Problem::new(Kind::UnknownToken, format!("{what}: this cell gave no such revision out"));
+        || Problem::new(Kind::UnknownToken, format!("{what}: this cell did not issue that \
+            revision"));
     let cell = fleet.cell().ok_or_else(unknown)?;
     Revision::parse(text, cell).map_err(|_| unknown())
 }

@@ -13,7 +13,7 @@ fn a_network_that_keeps_all_addresses_gives_none_to_another() {
             json!({"Name": "back", "IPAM": ipam, "Options": {"berth.keep-addresses": which}})
         };
         let wrong = cell.send("/networks/create", network("some")).await;
-        let text = "invalid value for berth.keep-addresses: \"some\"; say drawn or all";
+        let text = "invalid value for berth.keep-addresses: \"some\"; use drawn or all";
         assert_eq!((wrong.status, wrong.message()), (400, text.to_owned()));
         assert_eq!(cell.send("/networks/create", network("all")).await.status, 201);
         let shown = cell.get("/networks/back").await.json();
@@ -27,9 +27,9 @@ fn a_network_that_keeps_all_addresses_gives_none_to_another() {
         cell.created("old", &["sleep"], named.clone()).await;
         assert_eq!(cell.post("/containers/old/start").await.status, 204);
         assert_eq!(cell.post("/containers/old/stop?t=1").await.status, 204);
-        let taken = "Address already in use: 10.5.0.2 on network back is that of container old";
-        let full = "no available IPv4 addresses on network back: all of 10.5.0.0/30 are held, also by \
-                    containers that are down; remove containers, or make a larger network";
+        let taken = "Address already in use: 10.5.0.2 on network back is assigned to container old";
+        let full = "no available IPv4 addresses on network back: all of 10.5.0.0/30 are allocated, \
+                    including to stopped containers; remove containers, or create a larger network";
         for (body, text) in [(named, taken), (drawn, full)] {
             let refused = cell.create("?name=new", body).await;
             assert_eq!((refused.status, refused.message()), (409, text.to_owned()));

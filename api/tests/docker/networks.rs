@@ -156,7 +156,7 @@ fn compose_makes_the_successor_of_one_with_a_fixed_address_while_that_runs() {
         cell.created("old", &["sleep"], more.clone()).await;
         assert_eq!(cell.post("/containers/old/start").await.status, 204);
         cell.created("new", &["sleep"], more).await;
-        let text = "Address already in use: 10.5.0.9 on network back is that of container old";
+        let text = "Address already in use: 10.5.0.9 on network back is assigned to container old";
         assert_eq!(told(&cell.post("/containers/new/start").await), (409, text.to_owned()));
         assert_eq!(cell.post("/containers/old/stop?t=1").await.status, 204);
         assert_eq!(cell.post("/containers/new/start").await.status, 204);
@@ -378,7 +378,8 @@ fn ports_that_lead_nowhere_yet_are_a_warning() {
         let made = cell.send("/networks/create", json!({"Name": "vault", "Internal": true})).await;
         assert_eq!(made.status, 201, "{made:?}");
         let text =
-            "published ports are served once the container is on a network that is not internal";
+            "published ports are served only once the container is on a network that is not \
+             internal";
         for (network, is_warned) in [("vault", true), ("bridge", false)] {
             let ports = json!({"80/tcp": [{"HostPort": "8080"}]});
             let host = json!({"NetworkMode": network, "PortBindings": ports});
@@ -428,7 +429,7 @@ fn while_a_host_knows_no_networks_all_is_as_before_there_were_any() {
         assert_eq!(http::delete(cell.api, "/v1/hosts/host-1").await.status, 204);
         assert_eq!(cell.send("/networks/create", json!({"Name": "web"})).await.status, 201);
         let connected = cell.send("/networks/web/connect", json!({"Container": "old"})).await;
-        let text = "container old was made before this cell had networks; make it again";
+        let text = "container old was created before this cell supported networks; create it again";
         assert_eq!(told(&connected), (409, text.to_owned()));
     });
 }

@@ -66,8 +66,8 @@ fn a_volume_is_made_once_and_shown_as_it_was_asked_for() {
             assert_eq!((again.status, again.json()), (201, made.clone()));
         }
         let other = make(&cell, json!({"Name": "data", "DriverOpts": {"Capacity": "64"}})).await;
-        let text = "volume data is there with other options; leave them out to use it, or make it larger \
-                    with the label berth.capacity";
+        let text = "volume data already exists with different options; leave them out to use it, \
+             or grow it with the label berth.capacity";
         assert_eq!((other.status, other.message().as_str()), (409, text));
 
         assert_eq!(cell.get("/volumes/data").await.json(), made);
@@ -185,14 +185,14 @@ fn what_cannot_be_is_refused_by_name() {
         volume(
             json!({"size": "1"}),
             400,
-            "unknown volume option \"size\"; there are VolumeStore (label of a store) and Capacity (such as \
-             10GB)",
+            "unknown volume option \"size\"; supported options: VolumeStore (label of a volume \
+             store) and Capacity (such as 10GB)",
         )
         .await;
         volume(
             json!({"VolumeStore": "nfs", "Capacity": "10GB"}),
             400,
-            "store nfs is on NFS, where volumes have no Capacity; leave it out",
+            "volume store nfs is on NFS, where volumes have no Capacity; leave it out",
         )
         .await;
         let plugin = make(&cell, json!({"Driver": "x"})).await;
@@ -202,7 +202,8 @@ fn what_cannot_be_is_refused_by_name() {
         container(json!({"VolumesFrom": ["nope"]}), "No such container: nope").await;
         container(
             json!({"VolumesFrom": ["old"]}),
-            "container old keeps /data in its own disk, which no other can mount; make it a named volume",
+            "container old stores /data in its delta disk, which other containers cannot mount; \
+             use a named volume",
         )
         .await;
         container(json!({"Binds": ["data:/a", "logs:/a"]}), "Duplicate mount point: /a").await;
@@ -211,11 +212,12 @@ fn what_cannot_be_is_refused_by_name() {
             json!({"Type": "volume", "Source": "data", "Target": "/b", "VolumeOptions": options});
         container(
             json!({"Binds": ["data:/a"], "Mounts": [mount]}),
-            "volume data is wanted at two paths with different options; give both the same",
+            "volume data is mounted at two paths with different options; use the same options for \
+             both",
         )
         .await;
         let many: Vec<String> = (10..27).map(|number| format!("v{number}:/m{number}")).collect();
-        let text = "a container VM has at most 16 volumes that are disks";
+        let text = "a container VM can mount at most 16 disk volumes";
         container(json!({"Binds": many}), text).await;
         assert_eq!(listed(&cell, json!({})).await, [""; 0]);
 
@@ -223,7 +225,8 @@ fn what_cannot_be_is_refused_by_name() {
         assert_eq!(made.json()["Mountpoint"], "192.0.2.5:/srv/default/web");
         container(
             json!({"Binds": ["web:/a"], "NetworkMode": "none"}),
-            "volume web is on NFS, which the container reaches over its network; give it one",
+            "volume web is on NFS, which the container accesses over its network; connect the \
+             container to a network that is not internal",
         )
         .await;
     });
@@ -304,7 +307,7 @@ fn one_container_at_a_time_writes_a_volume_and_readers_share_it() {
         };
         assert_eq!(start("one").await.status, 204);
         for refused in [start("two").await, start("reads").await, write("two").await] {
-            let text = "volume data is held by container one, and one container at a time writes";
+            let text = "volume data is held by container one, and a writable volume cannot be shared";
             assert_eq!((refused.status, refused.message().starts_with(text)), (409, true));
         }
         let status = cell.get("/volumes/data").await.json()["Status"]["berth"].take();
@@ -394,7 +397,7 @@ fn a_container_goes_where_its_volumes_lie_or_hears_where_that_is() {
         let text = refused.message();
         assert_eq!(refused.status, 503, "{refused:?}");
         assert!(text.starts_with("no host can take the container: 0 of 2 hosts fit"), "{text}");
-        let lie = "; its volumes lie on: v1 on local-1 (host host-1), v2 on local-2 (host host-2)";
+        let lie = "; its volumes are on: v1 on local-1 (host host-1), v2 on local-2 (host host-2)";
         assert!(text.ends_with(lie), "{text}");
 
         // A new one on any such datastore goes where the other is.

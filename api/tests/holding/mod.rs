@@ -334,7 +334,7 @@ fn a_misfit_is_named_by_its_place() {
         assert_eq!(post("/v1/placements", both).await.0, 422);
         let disks = json!({"image": "busybox", "disks": []});
         let (_, problem) = post("/v1/container-vms", disks).await;
-        assert!(problem["detail"].as_str().unwrap().contains("delta disk alone"), "{problem}");
+        assert!(problem["detail"].as_str().unwrap().contains("only its delta disk"), "{problem}");
         let many = json!({"batch": vec![json!({}); 4097]});
         assert_eq!(post("/v1/placements", many).await.0, 422);
         let deep = format!("{}{}", "[".repeat(40), "]".repeat(40));

@@ -92,7 +92,8 @@ impl Care {
         let promise = match (spec.labels.get(LABEL).map(String::as_str), usual_promise(spec)) {
             (Some("exactly-one"), _) => Promise::ExactlyOne,
             (Some(value @ "at-least-one"), Promise::ExactlyOne) => {
-                let rule = "exactly-one or off, for it has a volume or an address of its own";
+                let rule = "use exactly-one or off, because the container has a volume or its own \
+                            address";
                 return Err(invalid(LABEL, value, rule));
             }
             (Some("at-least-one" | "off") | None, usual) => usual,
@@ -150,7 +151,8 @@ impl Care {
             ("isolation", _) => return Err("leave, shut-down or power-off"),
             ("after", _) => {
                 self.after = dependencies(value).ok_or(
-                    "up to 16 names with commas, each alone or with :started, :healthy or a delay of :1s to :5m",
+                    "up to 16 comma-separated names, each optionally followed by :started, \
+                     :healthy or a delay from :1s to :5m",
                 )?;
             }
             ("unhealthy", "restart" | "leave") => self.restarts_unhealthy = value == "restart",
@@ -164,8 +166,8 @@ impl Care {
             ("failback", "true" | "false") => self.fails_back = value == "true",
             ("failback", _) => return Err("true or false"),
             _ => {
-                return Err("there is no such label; below berth.ha are after, delta, failback, \
-                            isolation, move, relocations, restarts and unhealthy");
+                return Err("there is no such label; the labels under berth.ha are after, delta, \
+                            failback, isolation, move, relocations, restarts and unhealthy");
             }
         }
         Ok(())

@@ -126,29 +126,31 @@ pub enum Fate {
 /// Why a run on a lost host is left where it is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Hindrance {
-    #[error("its host may be running it")]
+    #[error("its host may still be running it")]
     HostLives,
     #[error("its isolation response is to leave it running")]
     Leave,
     #[error("it has the label berth.ha=off")]
     Off,
-    #[error("it is exactly-one, and nothing proves that it has ended; `berth host fence` says so")]
+    #[error("it is exactly-one, and there is no proof that it has stopped; if its host is off, run \
+             `berth host fence`")]
     NoProof,
-    #[error("it asked for this host")]
+    #[error("it is pinned to this host")]
     Pinned,
-    #[error("it is being migrated, and its other host has yet to say where it is")]
+    #[error("it is being migrated, and the other host has not yet reported where it runs")]
     Moving,
-    #[error("no other host reaches one of its volumes")]
+    #[error("one of its volumes is not reachable from any other host")]
     VolumeLost,
-    #[error("no other host reaches its image")]
+    #[error("its image is not reachable from any other host")]
     ImageLost,
-    #[error("no other host reaches its delta, which berth.ha.delta=expendable would replace")]
+    #[error("its delta disk is not reachable from any other host; berth.ha.delta=expendable would \
+             allow an empty one")]
     DeltaLost,
-    #[error("no datastore has room for another delta")]
+    #[error("no datastore has free capacity for a new delta disk")]
     NoDatastore,
-    #[error("its host reaches all of its disks")]
+    #[error("its host can still reach all of its disks")]
     Unharmed,
-    #[error("no other host has seen its host's lease on the lost datastore end")]
+    #[error("no other host has seen its host's lease on the lost datastore expire")]
     LeaseLasts,
 }
 

@@ -119,23 +119,23 @@ pub enum OutputStream {
 pub enum StreamRefusal {
     #[error("container VM {0} does not run on this host")]
     NotHere(ContainerId),
-    #[error("container VM {0} runs under another epoch")]
+    #[error("container VM {0} runs under a different epoch")]
     OtherEpoch(ContainerId),
     #[error("container VM {0} was started without stdin")]
     NoStdin(ContainerId),
     #[error("No such exec instance: {0}")]
     NoSuchExec(ExecId),
-    #[error("exec {0} was started already")]
+    #[error("exec {0} has already been started")]
     ExecStarted(ExecId),
-    #[error("this host does not reach {0}")]
+    #[error("this host cannot reach {0}")]
     DatastoreUnreachable(DatastoreId),
-    #[error("the host has too many streams open; close some or try again")]
+    #[error("the host has too many open streams; close some, or retry later")]
     TooMany,
     #[error("{0}")]
     Other(String),
     #[error(
-        "the host has not heard that scheduler {0} is one of the cell's; try again in a moment, or ask \
-         another"
+        "the host does not know scheduler {0} as a member of the cell yet; retry shortly, or use \
+         another scheduler"
     )]
     UnknownScheduler(String),
 }

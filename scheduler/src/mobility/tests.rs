@@ -242,7 +242,7 @@ fn an_operator_who_names_one_gets_the_best_host_for_it_and_its_companions() {
     };
     assert_eq!(ask(&world, 1, None, false), Ok(vec![(3, Manner::Live), (3, Manner::Cold)]));
     assert_eq!(ask(&world, 2, Some(2), true), Ok(vec![(2, Manner::Cold); 2]));
-    let there = "container vm-3 cannot be moved: it is on host-2 already";
+    let there = "container vm-3 cannot be moved: it is already on host-2";
     assert_eq!(ask(&world, 3, Some(2), false), Err(there.to_owned()));
     world.apply(maintenance(1, true));
     world.apply(maintenance(3, true));

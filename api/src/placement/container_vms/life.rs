@@ -51,10 +51,10 @@ fn told(refusal: Problem, undone: Result<(), Problem>) -> Problem {
         // There is nothing left to undo.
         Err(failed) if matches!(failed.kind, Kind::NotFound | Kind::Conflict) => refusal,
         Err(failed) => {
-            tracing::warn!(%refusal, %failed, "what was refused could not be taken back");
+            tracing::warn!(%refusal, %failed, "cannot roll back a refused request");
             let detail = format!(
-                "it was refused ({refusal}), but whether that was taken back is not known, and it may \
-                 yet be done; ask again with the same idempotency key"
+                "the request was refused ({refusal}), but the rollback is unconfirmed, so the \
+                 request may still take effect; retry with the same idempotency key"
             );
             Problem { kind: Kind::Unconfirmed, detail, ..refusal }
         }
@@ -76,8 +76,9 @@ pub async fn placed(
         Ok(Ok(Created::Placed)) => return Ok(()),
         Ok(Ok(Created::Removed)) => {
             let detail = match wish.has_done(&newest(api), REMOVE) {
-                true => "it could not be had and was removed; ask under another key to hear why",
-                false => "it was removed while it was created",
+                true => "the container VM was refused and removed; retry with a new idempotency \
+                         key to get the reason",
+                false => "the container VM was removed while it was being created",
             };
             return Err(Problem::new(Kind::Conflict, detail));
         }
@@ -153,17 +154,18 @@ pub async fn run(
         }
         Ok(Ok(Started::TakenBack)) if wish.has_done(&newest(api), TAKE_BACK) => Err(Problem::new(
             Kind::NoRoom,
-            "no host had room for it when this was asked first; ask under another key to try anew",
+            "no host had enough free capacity when this request was first sent; retry with a new \
+             idempotency key",
         )),
         Ok(Ok(Started::Failed(exit))) => Err(Problem::new(
             Kind::StartFailed,
-            format!("it ended with {} before it ran: {}", exit.code, exit.error),
+            format!("the container VM failed to start (exit code {}): {}", exit.code, exit.error),
         )),
         Ok(Ok(Started::TakenBack)) => {
-            Err(Problem::new(Kind::Conflict, "it was stopped before it started"))
+            Err(Problem::new(Kind::Conflict, "the container VM was stopped before it started"))
         }
         Ok(Ok(Started::Removed)) => {
-            Err(Problem::new(Kind::Conflict, "it was removed before it started"))
+            Err(Problem::new(Kind::Conflict, "the container VM was removed before it started"))
         }
         Ok(Err(ending)) => Err(ending.into()),
         Err(_) => Ok(Reached::NotYet),

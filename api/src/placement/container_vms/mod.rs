@@ -36,7 +36,7 @@ pub const fn container(example: &'static str) -> Parameter {
     Parameter::path(
         "container",
         PATTERN,
-        "Id, start of an id, name, or `endpoint/name` where the name is not unique.",
+        "Id, id prefix, name, or `endpoint/name` where the name is not unique.",
         example,
     )
 }
@@ -47,7 +47,8 @@ const ONE: Answer = Answer {
     content: &[Content::Json(schema_of::<ContainerVmView>)],
     etag: true,
 };
-const NOT_YET: Answer = Answer { status: 202, summary: "It is accepted, and not so yet.", ..ONE };
+const NOT_YET: Answer = Answer { status: 202, summary: "The request was accepted and is still in \
+    progress.", ..ONE };
 
 pub const OPERATIONS: &[Operation] = &[
     Operation {
@@ -56,19 +57,19 @@ pub const OPERATIONS: &[Operation] = &[
         id: "listContainerVms",
         needs: Need::Endpoint(Access::Viewer),
         tag: "container-vms",
-        summary: "Container VMs, page by page.",
+        summary: "List container VMs.",
         parameters: &[
             LIST,
             &[
-                named("endpoint", "Of this endpoint alone.", "default"),
-                named("host", "On this host, or last on it.", "host-1"),
-                named("cluster", "On the hosts of this cluster, or last there.", "main"),
+                named("endpoint", "Filter by endpoint.", "default"),
+                named("host", "Filter by current or last host.", "host-1"),
+                named("cluster", "Filter by current or last cluster.", "main"),
                 Parameter::query(
                     "state",
                     Shape::Word(&[
                         "pending", "created", "waiting", "starting", "running", "exited",
                     ]),
-                    "In this phase alone.",
+                    "Filter by phase.",
                 ),
                 fields(schema_of::<ContainerVmView>),
             ],
@@ -90,7 +91,7 @@ pub const OPERATIONS: &[Operation] = &[
         id: "createContainerVm",
         needs: Need::Cell(Access::Operator),
         tag: "container-vms",
-        summary: "Makes a container VM: chooses its datastore, and starts it if asked to.",
+        summary: "Create a container VM, choose its datastore, and optionally start it.",
         parameters: &[&[DRY_RUN, WAIT], WRITE],
         body: Some(Body {
             schema: schema_of::<ContainerVmRequest>,
@@ -102,7 +103,7 @@ pub const OPERATIONS: &[Operation] = &[
         answers: &[
             Answer {
                 status: 200,
-                summary: "With `dry_run`: where it would go, or why nowhere.",
+                summary: "With `dry_run`: the placement, or why there is none.",
                 content: &[Content::Json(schema_of::<TrialView>)],
                 etag: false,
             },
@@ -155,7 +156,7 @@ pub const OPERATIONS: &[Operation] = &[
         id: "getContainerVm",
         needs: Need::Endpoint(Access::Viewer),
         tag: "container-vms",
-        summary: "A container VM.",
+        summary: "Get a container VM.",
         parameters: &[&[container("web-1"), fields(schema_of::<ContainerVmView>)], READ],
         body: None,
         answers: &[ONE],
@@ -169,14 +170,14 @@ pub const OPERATIONS: &[Operation] = &[
         id: "deleteContainerVm",
         needs: Need::Endpoint(Access::Operator),
         tag: "container-vms",
-        summary: "Removes a container VM and what it stored.",
+        summary: "Remove a container VM and its stored data.",
         parameters: &[&[container("web-3"), FORCE, WAIT], CHANGE],
         body: None,
         answers: &[
-            Answer { status: 204, summary: "It is gone.", content: &[], etag: false },
+            Answer { status: 204, summary: "The object was removed.", content: &[], etag: false },
             Answer {
                 status: 202,
-                summary: "Its name is free; what it stored is not discarded yet.",
+                summary: "The name is free, but the stored data has not been deleted yet.",
                 content: &[],
                 etag: false,
             },
@@ -191,7 +192,7 @@ pub const OPERATIONS: &[Operation] = &[
         id: "startContainerVm",
         needs: Need::Endpoint(Access::Operator),
         tag: "container-vms",
-        summary: "Starts a container VM: chooses its host.",
+        summary: "Choose a host for a container VM and start it.",
         parameters: &[&[container("web-2"), WAIT], CHANGE],
         body: None,
         answers: &[ONE, NOT_YET],
@@ -213,7 +214,7 @@ pub const OPERATIONS: &[Operation] = &[
         id: "stopContainerVm",
         needs: Need::Endpoint(Access::Operator),
         tag: "container-vms",
-        summary: "Stops a container VM: a signal, then after the grace SIGKILL.",
+        summary: "Stop a container VM: send a signal, then SIGKILL after the grace period.",
         parameters: &[&[container("web-1"), WAIT], CHANGE],
         body: Some(Body {
             schema: schema_of::<StopRequest>,

@@ -27,7 +27,7 @@ pub const OPERATIONS: &[Operation] = &[Operation {
     id: "getDocument",
     needs: Need::Endpoint(Access::Viewer),
     tag: "document",
-    summary: "This document.",
+    summary: "Get this document.",
     parameters: &[],
     body: None,
     answers: &[Answer {
@@ -121,7 +121,7 @@ impl Document {
             "info": {
                 "title": "berth placement API",
                 "version": env!("CARGO_PKG_VERSION"),
-                "summary": "Container VMs, where they go, and why.",
+                "summary": "Manage container VMs and their placement.",
                 "license": {"name": "Apache-2.0", "identifier": "Apache-2.0"},
             },
             "servers": [{"url": "/"}],
@@ -135,12 +135,12 @@ impl Document {
                     "token": {
                         "type": "http",
                         "scheme": "bearer",
-                        "description": "A token that `POST /v1/tokens` gave out; programs on the \
-                                        scheduler's own machine need none.",
+                        "description": "A token from `POST /v1/tokens`. Programs on the \
+                            scheduler's own machine do not need one.",
                     },
                     "certificate": {
                         "type": "mutualTLS",
-                        "description": "A client certificate of the cell, in place of a token.",
+                        "description": "A client certificate of the cell, instead of a token.",
                     },
                 },
             },
@@ -240,7 +240,7 @@ impl Document {
         }
         if takes(operation, "If-None-Match") {
             let headers = headers(true, true);
-            let shown = json!({"description": "Nothing changed since.", "headers": headers});
+            let shown = json!({"description": "Not modified.", "headers": headers});
             responses.insert("304".to_owned(), shown);
         }
         let mut by_status: BTreeMap<u16, Vec<Kind>> = BTreeMap::new();
@@ -332,7 +332,7 @@ fn problems(operation: &Operation) -> BTreeSet<Kind> {
 fn headers(etag: bool, is_read: bool) -> Value {
     let mut headers = json!({
         "X-Request-Id": {
-            "description": "The same in every log line that the request causes.",
+            "description": "Request id. It appears in every log line that the request causes.",
             "required": true,
             "schema": {"type": "string", "pattern": "^request-[0-9a-f]{32}$"},
         },
@@ -346,14 +346,14 @@ fn headers(etag: bool, is_read: bool) -> Value {
                 },
             })
         };
-        headers["Berth-Applied-Index"] = number("What this replica has applied.");
+        headers["Berth-Applied-Index"] = number("Last log index that this replica has applied.");
         headers["Berth-Age-Ms"] =
-            number("For how long the answer may have been overtaken, at most.");
+            number("Upper bound on the staleness of the response, in milliseconds.");
     }
     if etag {
         headers["ETag"] = json!({
-            "description": "The state that is shown: for If-None-Match, and for If-Match of a \
-                            change.",
+            "description": "Revision of the response. Use it in If-None-Match, or in If-Match of \
+                            an update.",
             "schema": {"type": "string", "pattern": r#"^"[0-9a-f]{44}"$"#},
         });
     }

@@ -22,10 +22,10 @@ impl Filter {
     }
 }
 
-const COMPACTED: &str = "not everything after that revision is kept any more";
+const COMPACTED: &str = "some events after that revision have expired";
 
 pub fn gone(why: &str) -> Problem {
-    Problem::new(Kind::Gone, format!("{why}; list the objects anew and watch from there"))
+    Problem::new(Kind::Gone, format!("{why}; list the objects again and watch from there"))
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -181,7 +181,7 @@ mod tests {
             ];
             for problem in refused.map(|problem| problem.view()) {
                 assert_eq!((problem.status, problem.code.as_str()), (410, "gone"));
-                assert!(problem.detail.contains("list the objects anew"), "{}", problem.detail);
+                assert!(problem.detail.contains("list the objects again"), "{}", problem.detail);
             }
         }
         let page = page(&fleet, oldest, 1, &filter).unwrap();

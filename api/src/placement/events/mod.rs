@@ -43,28 +43,28 @@ pub const OPERATIONS: &[Operation] = &[Operation {
     id: "listEvents",
     needs: Need::Cell(Access::Viewer),
     tag: "events",
-    summary: "What happened after a revision: a page, or with `Accept: text/event-stream` a \
-              stream that goes on.",
+    summary: "List events after a revision, or stream them with `Accept: text/event-stream`.",
     parameters: &[&[
         CONSISTENCY,
-        Parameter::query("after", REVISION, "Only what came after this revision."),
-        Parameter::header("Last-Event-ID", REVISION, "The same; the later of both counts."),
+        Parameter::query("after", REVISION, "Return only events after this revision."),
+        Parameter::header("Last-Event-ID", REVISION, "Same as `after`. If both are set, the later \
+            one applies."),
         Parameter::query(
             "limit",
             Shape::Number { least: 1, most: 1000 },
-            "Events on a page; 100 if absent.",
+            "Events per page. Defaults to 100.",
         ),
-        named("endpoint", "Of this endpoint's objects alone.", "default"),
+        named("endpoint", "Filter by the endpoint that owns the object.", "default"),
         Parameter {
             example: Some("host"),
-            ..Parameter::query("kind", Shape::Word(KINDS), "Of objects of this kind alone.")
+            ..Parameter::query("kind", Shape::Word(KINDS), "Filter by object kind.")
         },
     ]],
     body: None,
     answers: &[Answer {
         status: 200,
-        summary: "A page of events, the oldest first; or a stream of messages: `id` is the \
-                  revision, `data` a RevisionView where `event` is `revision`.",
+        summary: "A page of events, oldest first, or a stream of messages. A message's `id` is the \
+                  revision. If its `event` is `revision`, its `data` is a RevisionView.",
         content: &[Content::Json(schema_of::<EventPageView>), Content::Text("text/event-stream")],
         etag: false,
     }],

@@ -22,7 +22,7 @@ const NAME: Parameter =
 
 const ADVICE: Answer = Answer {
     status: 200,
-    summary: "The moves, each with its reason, and what they would come to.",
+    summary: "The proposed migrations with their reasons, and the resulting imbalance.",
     content: &[Content::Json(schema_of::<AdviceView>)],
     etag: false,
 };
@@ -34,7 +34,7 @@ pub const OPERATIONS: &[Operation] = &[
         id: "getAdvice",
         needs: Need::Cell(Access::Viewer),
         tag: "migrations",
-        summary: "What should move in a cluster, and which hosts could be switched off.",
+        summary: "Get balancing proposals, and the hosts that could be powered off.",
         parameters: &[&[NAME]],
         body: None,
         answers: &[ADVICE],
@@ -48,7 +48,7 @@ pub const OPERATIONS: &[Operation] = &[
         id: "balanceCluster",
         needs: Need::Cell(Access::Operator),
         tag: "migrations",
-        summary: "Begins as much of that as the cluster's limits allow now.",
+        summary: "Start as many proposed migrations as the cluster's limits allow.",
         parameters: &[&[NAME], WRITE],
         body: None,
         answers: &[ADVICE],
@@ -68,8 +68,8 @@ async fn apply(call: Call) -> Result<HttpResponse, Problem> {
     let (cluster, advice) = advise(&call).await?;
     let fleet = newest(&call.api);
     if advice.goal != fleet.availability_policy(cluster).balancing.goal {
-        let detail = "the cluster is balanced by use, and this scheduler has no measurements; ask \
-                      the one that leads, once it has led for a while";
+        let detail = "the cluster is balanced by use, and this scheduler has no measurements; send \
+                      the request to the leader once it has collected some";
         return Err(Problem::new(Kind::Conflict, detail));
     }
     let mut view = show::advice(&fleet, cluster, &advice);

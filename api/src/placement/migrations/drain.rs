@@ -22,7 +22,7 @@ const NAME: Parameter = Parameter::path("host", bounds::NAME, "Name or id of a h
 
 const LEFT: Answer = Answer {
     status: 200,
-    summary: "What is there, and where it goes or why it stays.",
+    summary: "The remaining objects, each with its destination or the reason it stays.",
     content: &[Content::Json(schema_of::<HostDrainView>)],
     etag: false,
 };
@@ -34,7 +34,7 @@ pub const OPERATIONS: &[Operation] = &[
         id: "getHostDrain",
         needs: Need::Cell(Access::Viewer),
         tag: "hosts",
-        summary: "Tells what is left on a host, and what holds it.",
+        summary: "List the container VMs left on a host, and why they remain.",
         parameters: &[&[NAME, CONSISTENCY]],
         body: None,
         answers: &[LEFT],
@@ -48,7 +48,8 @@ pub const OPERATIONS: &[Operation] = &[
         id: "drainHost",
         needs: Need::Cell(Access::Operator),
         tag: "hosts",
-        summary: "Begins a host's maintenance; until that ends, what runs there is moved off.",
+        summary: "Put a host into maintenance and migrate its container VMs until maintenance \
+                  ends.",
         parameters: &[&[NAME], WRITE],
         body: None,
         answers: &[LEFT],
@@ -62,8 +63,8 @@ pub const OPERATIONS: &[Operation] = &[
         id: "shutDownHost",
         needs: Need::Cell(Access::Operator),
         tag: "hosts",
-        summary: "Readies a host to be switched off, by a shutdown policy; it is in maintenance \
-                  until it is back.",
+        summary: "Prepare a host for power-off using a shutdown policy. It stays in maintenance \
+                  until it returns.",
         parameters: &[&[NAME], WRITE],
         body: Some(Body {
             schema: schema_of::<ShutdownRequest>,

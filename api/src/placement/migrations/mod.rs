@@ -26,15 +26,16 @@ use berth_scheduler::{Accepted, Fleet, mobility};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-const NUMBER: Parameter = Parameter::path("migration", bounds::NUMBER, "Its number.", "1");
+const NUMBER: Parameter = Parameter::path("migration", bounds::NUMBER, "Migration number.", "1");
 
 const ENDED: Answer = Answer {
     status: 200,
-    summary: "They have ended; the `state` of each says how.",
+    summary: "The migrations have ended. The `state` of each gives the outcome.",
     content: &[Content::Json(schema_of::<MigrationsView>)],
     etag: false,
 };
-const GOING: Answer = Answer { status: 202, summary: "It is accepted, and not so yet.", ..ENDED };
+const GOING: Answer = Answer { status: 202, summary: "The request was accepted and is still in \
+    progress.", ..ENDED };
 
 pub const OPERATIONS: &[Operation] = &[
     Operation {
@@ -43,14 +44,14 @@ pub const OPERATIONS: &[Operation] = &[
         id: "listMigrations",
         needs: Need::Cell(Access::Viewer),
         tag: "migrations",
-        summary: "Migrations, the oldest first: those that are open, and the last 1,024 others.",
+        summary: "List all open migrations and the last 1,024 ended ones, oldest first.",
         parameters: &[
             LIST,
             &[
-                named("endpoint", "Of this endpoint's container VMs alone.", "default"),
-                named("host", "From or to this host alone.", "host-1"),
-                named("cluster", "In this cluster alone.", "main"),
-                Parameter::query("state", Shape::Word(&["open", "ended"]), "In this state alone."),
+                named("endpoint", "Filter by the container VM's endpoint.", "default"),
+                named("host", "Filter by source or target host.", "host-1"),
+                named("cluster", "Filter by cluster.", "main"),
+                Parameter::query("state", Shape::Word(&["open", "ended"]), "Filter by state."),
                 fields(schema_of::<MigrationView>),
             ],
         ],
@@ -71,7 +72,7 @@ pub const OPERATIONS: &[Operation] = &[
         id: "getMigration",
         needs: Need::Cell(Access::Viewer),
         tag: "migrations",
-        summary: "A migration; with `wait`, once it has ended or the time is up.",
+        summary: "Get a migration. With `wait`, respond when it ends or the wait times out.",
         parameters: &[&[NUMBER, WAIT, fields(schema_of::<MigrationView>)], READ],
         body: None,
         answers: &[Answer {
@@ -90,7 +91,7 @@ pub const OPERATIONS: &[Operation] = &[
         id: "migrateContainerVm",
         needs: Need::Cell(Access::Operator),
         tag: "migrations",
-        summary: "Moves a container VM to another host, with all that rules keep with it.",
+        summary: "Migrate a container VM, with the VMs that rules keep on the same host.",
         parameters: &[&[container("mobile"), WAIT], WRITE],
         body: Some(Body { schema: schema_of::<MigrationRequest>, required: false, example: "{}" }),
         answers: &[ENDED, GOING],
@@ -104,7 +105,7 @@ pub const OPERATIONS: &[Operation] = &[
         id: "cancelMigration",
         needs: Need::Cell(Access::Operator),
         tag: "migrations",
-        summary: "Gives its migration up; one that its hosts have decided moves it all the same.",
+        summary: "Cancel a migration. It still completes if the hosts have already committed it.",
         parameters: &[&[container("moving"), WAIT], WRITE],
         body: None,
         answers: &[ENDED, GOING],

@@ -140,7 +140,10 @@ mod tests {
             "request.labels.a: expected string, found number"
         );
         assert!(placement(r#"{"request":{"labels":{"":"x"}}}"#).starts_with("request.labels"));
-        assert_eq!(placement(r#"{"request":{},"request":{}}"#), "request: it is given twice");
+        assert_eq!(
+            placement(r#"{"request":{},"request":{}}"#),
+            "request: the field is given twice"
+        );
         assert_eq!(placement(r#"{"request":null}"#), "request: expected object, found null");
         assert!(placement("{").starts_with("syntax:"));
     }

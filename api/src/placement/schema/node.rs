@@ -124,7 +124,7 @@ impl Compiler<'_> {
             return Ok(Node { types: Types::ANY, ..Node::default() });
         }
         let Value::Object(words) = schema else {
-            return Err(unknown(format!("{schema} is no schema")));
+            return Err(unknown(format!("{schema} is not a schema")));
         };
         let mut node = Node { types: Types::ANY, ..Node::default() };
         if let Some(Value::String(reference)) = words.get("$ref") {
@@ -166,7 +166,7 @@ impl Compiler<'_> {
                 }
                 "oneOf" | "anyOf" => self.alternatives(value, &mut node, at, depth)?,
                 other if REMARKS.contains(&other) => {}
-                other => return Err(unknown(format!("`{other}` is not known here"))),
+                other => return Err(unknown(format!("unsupported keyword `{other}`"))),
             }
         }
         Ok(node)
@@ -180,7 +180,8 @@ impl Compiler<'_> {
         depth: u32,
     ) -> Result<Vec<Property>, Unknown> {
         let Value::Object(map) = value else {
-            return Err(Unknown { at: at.to_owned(), what: "properties are an object".to_owned() });
+            return Err(Unknown { at: at.to_owned(), what: "properties must be an \
+                object".to_owned() });
         };
         let mut properties = Vec::with_capacity(map.len());
         for (name, schema) in map {
@@ -201,7 +202,7 @@ impl Compiler<'_> {
         depth: u32,
     ) -> Result<(), Unknown> {
         let unknown = |what: &str| Unknown { at: at.to_owned(), what: what.to_owned() };
-        let Value::Array(all) = value else { return Err(unknown("alternatives are an array")) };
+        let Value::Array(all) = value else { return Err(unknown("alternatives must be an array")) };
         let is_null = |one: &Value| one["type"] == "null";
         if let [one, other] = all.as_slice()
             && (is_null(one) || is_null(other))
@@ -256,7 +257,7 @@ impl Compiler<'_> {
 fn types(value: &Value) -> Result<Types, String> {
     let one = |value: &Value| {
         let known = Types::NAMES.iter().find(|(name, _)| value == name);
-        known.map(|(_, types)| *types).ok_or_else(|| format!("type {value} is not known here"))
+        known.map(|(_, types)| *types).ok_or_else(|| format!("unsupported type {value}"))
     };
     match value {
         Value::Array(all) => {
@@ -270,16 +271,16 @@ fn types(value: &Value) -> Result<Types, String> {
 
 fn whole(value: &Value) -> Result<i128, String> {
     let signed = value.as_i64().map(i128::from).or_else(|| value.as_u64().map(i128::from));
-    signed.ok_or_else(|| format!("{value} is no whole number"))
+    signed.ok_or_else(|| format!("{value} is not an integer"))
 }
 
 fn size(value: &Value) -> Result<usize, String> {
     let size = value.as_u64().and_then(|size| usize::try_from(size).ok());
-    size.ok_or_else(|| format!("{value} is no size"))
+    size.ok_or_else(|| format!("{value} is not a size"))
 }
 
 fn pattern(value: &Value) -> Result<Regex, String> {
-    let text = value.as_str().ok_or_else(|| format!("{value} is no pattern"))?;
+    let text = value.as_str().ok_or_else(|| format!("{value} is not a pattern"))?;
     // The document's dialect is ECMA-262's, where a code unit is \u0000; here it is \x{0000}.
     let text = text.replace("\\u0000", "\\x00");
     Regex::new(&text).map_err(|error| format!("pattern {text}: {error}"))
@@ -289,14 +290,14 @@ fn texts(value: &Value) -> Result<Vec<String>, String> {
     let all = value.as_array().and_then(|all| {
         all.iter().map(|one| one.as_str().map(str::to_owned)).collect::<Option<Vec<_>>>()
     });
-    all.ok_or_else(|| format!("{value} are no texts"))
+    all.ok_or_else(|| format!("{value} is not an array of strings"))
 }
 
 fn constant(value: &Value, node: &mut Node) -> Result<(), String> {
     match (value.as_str(), value.as_bool()) {
         (Some(text), _) => node.words = Some(vec![text.to_owned()]),
         (None, Some(truth)) => node.truth = Some(truth),
-        (None, None) => return Err(format!("the constant {value} is not known here")),
+        (None, None) => return Err(format!("unsupported constant {value}")),
     }
     Ok(())
 }

@@ -29,7 +29,7 @@ pub(super) struct Trouble {
 impl Trouble {
     fn found<E: Error>(&self, what: impl Into<String>) -> E {
         *self.what.borrow_mut() = Some(what.into());
-        E::custom("it does not fit")
+        E::custom("schema violation")
     }
 
     fn within(&self, place: impl FnOnce() -> Place) {
@@ -126,7 +126,7 @@ impl Seed<'_> {
         if let Some(pattern) = &node.pattern
             && !pattern.is_match(text)
         {
-            let what = format!("expected a text that matches {}", pattern.as_str());
+            let what = format!("expected a string that matches {}", pattern.as_str());
             return Err(self.trouble.found(what));
         }
         Ok(())
@@ -231,7 +231,7 @@ impl<'de> Visitor<'de> for Seed<'_> {
                 Key::Known(position) => {
                     let property = &node.properties[position];
                     if seen >> position & 1 == 1 {
-                        let found = self.trouble.found("it is given twice");
+                        let found = self.trouble.found("the field is given twice");
                         self.trouble.within(|| Place::Member(property.name.clone()));
                         return Err(found);
                     }
@@ -252,7 +252,7 @@ impl<'de> Visitor<'de> for Seed<'_> {
             }
         }
         if let Some(most) = node.max_properties.filter(|most| count > *most) {
-            return Err(self.trouble.found(format!("expected at most {most} members")));
+            return Err(self.trouble.found(format!("expected at most {most} fields")));
         }
         self.complete(seen)
     }
@@ -327,7 +327,7 @@ impl<'a, 'de> Visitor<'de> for KeySeed<'a, '_> {
                 let shown: String = name.chars().take(80).collect();
                 let hint = hint(name);
                 Err(trouble.found(format!(
-                    "unknown field `{shown}`{hint}; there are: {}",
+                    "unknown field `{shown}`{hint}; expected one of: {}",
                     known.join(", ")
                 )))
             }
@@ -350,14 +350,14 @@ fn type_of(value: &Value) -> &'static str {
 fn hint(name: &str) -> &'static str {
     match name {
         "disks" => {
-            " (a container VM has its delta disk alone; `demand.disk_bytes` sizes it, and \
-             POST /v1/placements places disks beside it)"
+            " (a container VM has only its delta disk, sized by `demand.disk_bytes`; use POST \
+             /v1/placements to place additional disks)"
         }
         "networks" => {
-            " (a container VM cannot be attached to networks; `network` takes `egress` or `none`, \
-             and POST /v1/placements places what needs networks)"
+            " (a container VM cannot be attached to networks here; set `network` to `egress` or \
+             `none`, or use POST /v1/placements for a request that needs networks)"
         }
-        "cpu_millis" | "memory_bytes" | "disk_bytes" => " (it stands in `demand`)",
+        "cpu_millis" | "memory_bytes" | "disk_bytes" => " (it belongs in `demand`)",
         _ => "",
     }
 }

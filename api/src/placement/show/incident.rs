@@ -90,13 +90,13 @@ fn why_left(fleet: &Fleet, incident: &Incident, vm: &ContainerVm) -> String {
     }
     let is_ordered = incident.off == Some(Proof::Operator);
     let reason = if fleet.roll_call().is_some() {
-        "the restored cell waits for its hosts"
+        "the restored cell is waiting for its hosts"
     } else if !is_ordered && !fleet.availability_policy(incident.cluster).armed {
-        "its cluster is disarmed; `berth ha arm` ends that"
+        "its cluster is disarmed; run `berth ha arm`"
     } else if !is_ordered && fleet.is_braked(incident.cluster) {
-        "its cluster is braked; `berth ha release-brake` ends that"
+        "its cluster is braked; run `berth ha release-brake`"
     } else {
-        "it is fenced once the leader sees that the finding still holds"
+        "it will be fenced once the leader confirms the diagnosis"
     };
     reason.to_owned()
 }
@@ -104,18 +104,21 @@ fn why_left(fleet: &Fleet, incident: &Incident, vm: &ContainerVm) -> String {
 fn milestone(fleet: &Fleet, at: Timestamp, milestone: Milestone) -> MilestoneView {
     let (what, summary) = match milestone {
         Milestone::Found(finding) => ("found", format!("the host is {}", finding.name())),
-        Milestone::Fenced { runs } => ("decided", format!("{} to end", count(runs))),
+        Milestone::Fenced { runs } => ("decided", format!("{} ordered to stop", count(runs))),
         Milestone::Proved { proof, runs } => {
             ("fenced", format!("{} ended: {}", count(runs), in_words(fleet, proof)))
         }
-        Milestone::Recovered => ("recovered", "each runs again, or stays down".to_owned()),
-        Milestone::Returned => ("returned", "the host is heard again".to_owned()),
-        Milestone::Removed => ("removed", "the host is forgotten".to_owned()),
+        Milestone::Recovered => ("recovered", "every affected VM has restarted or stays \
+            stopped".to_owned()),
+        Milestone::Returned => ("returned", "the host reconnected".to_owned()),
+        Milestone::Removed => ("removed", "the host was removed".to_owned()),
         Milestone::DatastoreLost(datastore) => {
             ("found", format!("the host has lost datastore {}", datastore_name(fleet, datastore)))
         }
-        Milestone::Cleared => ("cleared", "no run on the host lacks a datastore".to_owned()),
-        Milestone::FellSilent => ("silent", "the host is silent; see its next incident".to_owned()),
+        Milestone::Cleared => ("cleared", "no VM on the host depends on a lost \
+            datastore".to_owned()),
+        Milestone::FellSilent => ("silent", "the host is unresponsive; see its next \
+            incident".to_owned()),
     };
     MilestoneView { at_ms: at.0, what: what.to_owned(), summary }
 }
@@ -127,13 +130,13 @@ fn count(runs: u32) -> String {
 fn in_words(fleet: &Fleet, proof: Proof) -> String {
     let words = match proof {
         Proof::LeaseEnded(datastore) => {
-            return format!("the lease on {} is over", datastore_name(fleet, datastore));
+            return format!("the lease on {} expired", datastore_name(fleet, datastore));
         }
-        Proof::Obeyed => "the host's keeper says so",
+        Proof::Obeyed => "confirmed by the host's keeper",
         Proof::Command => "the host's fence command succeeded",
-        Proof::Operator => "an operator says that the host is off",
-        Proof::Timer => "so it is assumed, after so long a silence",
-        Proof::Reported => "the host's node says so",
+        Proof::Operator => "an operator declared the host powered off",
+        Proof::Timer => "assumed, because the host was unresponsive past the timeout",
+        Proof::Reported => "reported by the host's node",
     };
     words.to_owned()
 }
@@ -159,8 +162,8 @@ fn casualty(fleet: &Fleet, incident: &Incident, id: ContainerId, one: &Casualty)
 
 fn waits(vm: &ContainerVm, casualty: &Casualty) -> Option<String> {
     match (casualty.fate, &vm.state) {
-        (Fate::Fenced, _) => Some("nothing proves yet that it has ended".to_owned()),
-        (Fate::Queued, _) => Some("others come first".to_owned()),
+        (Fate::Fenced, _) => Some("there is no proof yet that it has stopped".to_owned()),
+        (Fate::Queued, _) => Some("queued behind other restarts".to_owned()),
         (Fate::Restarting { .. }, VmState::Waiting { refused: Some(explanation), .. }) => {
             Some(explanation.to_string())
         }
@@ -168,8 +171,8 @@ fn waits(vm: &ContainerVm, casualty: &Casualty) -> Option<String> {
             Some(format!("start {failures} failed: {}", exit.error))
         }
         (Fate::Restarting { failures }, _) if casualty.is_locked_out => Some(format!(
-            "start {failures} failed: a disk is still locked, as its datastore keeps the locks of \
-             a lost host; it is tried until the disk is free"
+            "start {failures} failed: a disk is still locked, because its datastore retains the \
+             locks of a lost host; retrying until the lock is released"
         )),
         (Fate::Restarting { .. } | Fate::Restarted { .. } | Fate::Ended, _) => None,
     }

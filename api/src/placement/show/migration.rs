@@ -65,7 +65,7 @@ fn leaving(fleet: &Fleet, id: ContainerId, how: &Leaving) -> LeavingView {
         Leaving::Next(way) => (LeavingState::Waiting, Some(way), None),
         Leaving::Later => (LeavingState::Waiting, None, None),
         Leaving::Arriving { from } => {
-            let why = format!("it was on its way here from {}", host_name(fleet, *from));
+            let why = format!("it was being migrated here from {}", host_name(fleet, *from));
             (LeavingState::Waiting, None, Some(why))
         }
         Leaving::Failed { why, .. } => (LeavingState::Failed, None, Some(why.clone())),

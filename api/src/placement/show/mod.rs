@@ -88,7 +88,7 @@ pub fn explanation(fleet: &Fleet, explanation: &Explanation) -> ExplanationView 
 fn reason(fleet: &Fleet, refusal: &Refusal) -> String {
     match refusal {
         Refusal::DatastoreUnreachable { datastore } => {
-            format!("it does not reach {}", datastore_name(fleet, *datastore))
+            format!("the host cannot reach {}", datastore_name(fleet, *datastore))
         }
         Refusal::Silent
         | Refusal::Maintenance

@@ -45,7 +45,7 @@ pub async fn adopt(call: Call) -> Result<HttpResponse, Problem> {
         let new = record(&newest(api), endpoint.id, &label, volume);
         let create = CommandBody::CreateVolume(Box::new(new));
         wish.submit(api, endpoint.id, &this, create).await.map_err(|problem| Problem {
-            detail: format!("{id}, which was `{name}`, was not adopted: {}", problem.detail),
+            detail: format!("{id} (named `{name}`) was not adopted: {}", problem.detail),
             ..problem
         })?;
         adopted.push(id);
@@ -68,12 +68,13 @@ fn named(mut found: Vec<Volume>, wanted: &str) -> Result<Vec<Volume>, Problem> {
     match ids.as_slice() {
         [_] => Ok(found),
         [] => {
-            let detail = format!("no volume `{wanted}` lies there that the cell does not know");
+            let detail = format!("the store has no volume `{wanted}` that is unknown to the cell");
             Err(Problem::not_found(detail))
         }
         several => {
             let ids = several.join(", ");
-            let detail = format!("several there had the name `{wanted}`; write an id: {ids}");
+            let detail = format!("several volumes in the store are named `{wanted}`; use an id: \
+                                  {ids}");
             Err(Problem::new(Kind::Ambiguous, detail))
         }
     }
@@ -106,15 +107,15 @@ async fn search(api: &Api, fleet: &Fleet, place: &StorePlace) -> Result<Vec<Volu
             (fleet.datastores().filter(|datastore| datastore.class == *class).collect(), folder)
         }
         StorePlace::Nfs(_) => {
-            let detail = "the store is on NFS, where `docker volume create` takes the directory of that \
-                          name with all that is in it";
+            let detail = "the store is on NFS; use `docker volume create`, which reuses an \
+                          existing directory of the same name with its contents";
             return Err(Problem::new(Kind::NotSupported, detail));
         }
     };
     let mut all = Vec::new();
     for datastore in datastores {
         let failed = |reason: String| {
-            let detail = format!("datastore {} was not searched: {reason}", datastore.name);
+            let detail = format!("cannot search datastore {}: {reason}", datastore.name);
             Problem::new(Kind::Conflict, detail)
         };
         let found = find(api, fleet, datastore, folder).await.map_err(failed)?;
@@ -132,7 +133,7 @@ pub async fn find(
     folder: &str,
 ) -> Result<Vec<Volume>, String> {
     let host = fleet.hosts().find(|host| can_search(host, datastore));
-    let host = host.ok_or("no connected host reaches it")?;
+    let host = host.ok_or("no connected host can reach it")?;
     let (datastore, folder) = (datastore.id, folder.to_owned());
     let request = StreamRequest::Volumes { datastore, folder, ask: VolumeAsk::Find };
     ask(api, host, request).await.map_err(|error| error.to_string())

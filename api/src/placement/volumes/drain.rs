@@ -29,7 +29,7 @@ const NAME: Parameter =
 
 const LEFT: Answer = Answer {
     status: 200,
-    summary: "What is there, and where it goes or why it stays.",
+    summary: "The remaining objects, each with its destination or the reason it stays.",
     content: &[Content::Json(schema_of::<DrainView>)],
     etag: false,
 };
@@ -41,7 +41,7 @@ pub const OPERATIONS: &[Operation] = &[
         id: "getDrain",
         needs: Need::Cell(Access::Viewer),
         tag: "datastores",
-        summary: "Tells what lies on a datastore.",
+        summary: "List the objects stored on a datastore.",
         parameters: &[&[NAME]],
         body: None,
         answers: &[LEFT],
@@ -55,7 +55,7 @@ pub const OPERATIONS: &[Operation] = &[
         id: "drainDatastore",
         needs: Need::Cell(Access::Operator),
         tag: "datastores",
-        summary: "Begins a datastore's maintenance, and moves its volumes elsewhere.",
+        summary: "Put a datastore into maintenance and move its volumes elsewhere.",
         parameters: &[&[NAME], WRITE],
         body: Some(Body { schema: schema_of::<DrainRequest>, required: false, example: "{}" }),
         answers: &[LEFT],
@@ -82,7 +82,7 @@ async fn begin(call: Call) -> Result<HttpResponse, Problem> {
     let to = to.map(|name| lookup::datastore(fleet, &name)).transpose()?.map(|to| to.id);
     let from = datastore.id;
     if to == Some(from) {
-        let detail = "to: this is the datastore that is to be empty";
+        let detail = "to: must differ from the datastore that is being drained";
         return Err(Problem::new(Kind::Contradiction, detail).at("to"));
     }
     // Before anything begins: where nobody can look, nobody can say what stays.
@@ -133,7 +133,7 @@ fn destination(
     if let Some(reason) = bound(fleet, volume) {
         return Err(reason);
     }
-    let known = |id: DatastoreId| fleet.datastore(id).ok_or("its datastore is not known any more");
+    let known = |id: DatastoreId| fleet.datastore(id).ok_or("its datastore is unknown");
     let to = match (wanted, volume.datastore()) {
         (Some(to), _) => known(to)?,
         (None, Some(from)) => roomiest(fleet, known(from)?, volume.charge())?,
@@ -158,7 +158,8 @@ fn roomiest<'a>(
     let others = fleet.datastores().filter(fits);
     others.max_by_key(|other| (fleet.free_on_datastore(other), other.id)).ok_or_else(|| {
         format!(
-            "no other datastore of class {} has room and all of its hosts; name one with --to",
+            "no other datastore of class {} has enough free capacity and is reachable from the \
+             same hosts; choose one with --to",
             from.class
         )
     })
@@ -170,7 +171,7 @@ fn bound(fleet: &Fleet, volume: &Volume) -> Option<String> {
     let names: Vec<&str> = volume.snapshots.iter().map(|one| one.name.as_str()).collect();
     (!names.is_empty()).then(|| {
         format!(
-            "its snapshots {} move only while no container has it; stop {} and drain again",
+            "its snapshots {} can move only while no container uses it; stop {} and drain again",
             names.join(", "),
             holder.name
         )
@@ -240,7 +241,7 @@ async fn unknown(api: &Api, fleet: &Fleet, datastore: &Datastore) -> Result<Vec<
     let mut unknown = Vec::new();
     for folder in folders(fleet, datastore) {
         let found = find(api, fleet, datastore, &folder).await.map_err(|reason| {
-            let detail = format!("datastore {} was not searched: {reason}", datastore.name);
+            let detail = format!("cannot search datastore {}: {reason}", datastore.name);
             Problem::new(Kind::Conflict, detail)
         })?;
         // Some may have been made since.

@@ -42,7 +42,7 @@ pub const OPERATIONS: &[Operation] = &[
         id: "startVolumeJob",
         needs: Need::Endpoint(Access::Operator),
         tag: "volumes",
-        summary: "Begins a snapshot, backup, restore or move of a volume, one at a time.",
+        summary: "Start a snapshot, backup, restore or move. A volume runs one job at a time.",
         parameters: &[&[NAME], WRITE],
         body: Some(Body {
             schema: schema_of::<VolumeJobRequest>,
@@ -68,7 +68,7 @@ pub const OPERATIONS: &[Operation] = &[
         id: "cancelVolumeJob",
         needs: Need::Endpoint(Access::Operator),
         tag: "volumes",
-        summary: "Wants what is being done to a volume to end. Its job tells whether it was too late.",
+        summary: "Cancel a volume's job. The job's state shows whether it was cancelled in time.",
         parameters: &[&[NAME], WRITE],
         body: None,
         answers: &[Answer { summary: "The volume, with its job.", ..ONE }],
@@ -82,8 +82,8 @@ pub const OPERATIONS: &[Operation] = &[
         id: "listBackups",
         needs: Need::Endpoint(Access::Viewer),
         tag: "volumes",
-        summary: "Backups of an endpoint's volumes in one backup store, all of them.",
-        parameters: &[&[ENDPOINT, named("store", "The backup store; it must be named.", "vault")]],
+        summary: "List all backups of an endpoint's volumes in one backup store.",
+        parameters: &[&[ENDPOINT, named("store", "Name of the backup store. Required.", "vault")]],
         body: None,
         answers: &[Answer {
             status: 200,
@@ -183,7 +183,7 @@ async fn backups(call: Call) -> Result<HttpResponse, Problem> {
     let reading = reading(&call).await?;
     let fleet = &reading.fleet;
     let endpoint = lookup::asked_owner(&call, fleet)?;
-    let unnamed = || Problem::new(Kind::Contradiction, "store: name a backup store");
+    let unnamed = || Problem::new(Kind::Contradiction, "store: specify a backup store");
     let store = call.text("store").ok_or_else(unnamed)?.to_owned();
     let conflict = |reason: String| Problem::new(Kind::Conflict, reason);
     let host = hosts_with(fleet, &store).next().ok_or_else(|| conflict(no_store(&store)))?;
@@ -228,7 +228,7 @@ pub fn movable(fleet: &Fleet, volume: &Volume, to: &Datastore) -> Result<(), Str
     let Some(from) = volume.datastore().and_then(|id| fleet.datastore(id)) else { return Ok(()) };
     if from.hosts.is_disjoint(&to.hosts) {
         return Err(format!(
-            "no host reaches both {} and {}; back volume {} up and restore it there",
+            "no host reaches both {} and {}; back up volume {} and restore it there",
             from.name, to.name, volume.name
         ));
     }
@@ -236,7 +236,8 @@ pub fn movable(fleet: &Fleet, volume: &Volume, to: &Datastore) -> Result<(), Str
         && !to.hosts.contains(&host.id)
     {
         return Err(format!(
-            "host {}, where container {} has the volume, does not reach {}; stop it, or move to another",
+            "host {}, where container {} uses the volume, cannot reach {}; stop the container, or \
+             choose another datastore",
             host.facts.name, vm.name, to.name
         ));
     }
@@ -246,7 +247,8 @@ pub fn movable(fleet: &Fleet, volume: &Volume, to: &Datastore) -> Result<(), Str
             hosts.retain(|host| at.hosts.contains(host));
             if hosts.is_empty() {
                 return Err(format!(
-                    "container {} also needs {disk} on {}, and no host reaches that and {}",
+                    "container {} also needs {disk} on {}, and no host reaches both that datastore \
+                     and {}",
                     vm.name, at.name, to.name
                 ));
             }
@@ -276,8 +278,8 @@ fn storable(fleet: &Fleet, volume: &Volume, store: &str) -> Result<(), String> {
         && !host.facts.has_backup_store(store)
     {
         return Err(format!(
-            "host {}, where container {} has the volume, has no backup store {store}; name it in the \
-             nodes' configuration",
+            "host {}, where container {} uses the volume, has no backup store {store}; add it to \
+             the node configuration",
             host.facts.name, vm.name
         ));
     }
@@ -293,8 +295,8 @@ fn reachable(fleet: &Fleet, volume: &Volume, store: &str) -> Result<(), String> 
     let datastore = volume.datastore().and_then(|id| fleet.datastore(id));
     match datastore {
         Some(at) if !hosts.any(|host| at.hosts.contains(&host.id)) => Err(format!(
-            "no connected host with backup store {store} reaches {}; name it in the configuration of \
-             nodes that do",
+            "no connected host with backup store {store} reaches {}; add the store to the \
+             configuration of a node that does",
             at.name
         )),
         Some(_) | None => Ok(()),
@@ -315,5 +317,5 @@ fn hosts_with<'a>(fleet: &'a Fleet, store: &str) -> impl Iterator<Item = &'a Hos
 }
 
 fn no_store(store: &str) -> String {
-    format!("no connected host has a backup store {store}; name it in the nodes' configuration")
+    format!("no connected host has a backup store {store}; add it to the node configuration")
 }

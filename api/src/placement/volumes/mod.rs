@@ -43,11 +43,11 @@ pub const OPERATIONS: &[Operation] = &[
         id: "listVolumes",
         needs: Need::Endpoint(Access::Viewer),
         tag: "volumes",
-        summary: "Volumes, page by page.",
+        summary: "List volumes.",
         parameters: &[
             LIST,
             &[
-                named("endpoint", "Of this endpoint alone.", "default"),
+                named("endpoint", "Filter by endpoint.", "default"),
                 fields(schema_of::<VolumeView>),
             ],
         ],
@@ -68,7 +68,8 @@ pub const OPERATIONS: &[Operation] = &[
         id: "adoptVolumes",
         needs: Need::Cell(Access::Operator),
         tag: "volumes",
-        summary: "Makes volumes known that lie in a store's folder: of another cell, or forgotten ones.",
+        summary: "Adopt volumes found in a store's folder: forgotten ones, or those of another \
+                  cell.",
         parameters: &[WRITE],
         body: Some(Body {
             schema: schema_of::<VolumeAdoption>,
@@ -77,7 +78,7 @@ pub const OPERATIONS: &[Operation] = &[
         }),
         answers: &[Answer {
             status: 200,
-            summary: "Those that were adopted.",
+            summary: "The adopted volumes.",
             content: &[Content::Json(schema_of::<ListView<VolumeView>>)],
             etag: true,
         }],
@@ -100,7 +101,7 @@ pub const OPERATIONS: &[Operation] = &[
         id: "getVolume",
         needs: Need::Endpoint(Access::Viewer),
         tag: "volumes",
-        summary: "A volume, and who mounts it.",
+        summary: "Get a volume and the container VMs that mount it.",
         parameters: &[&[NAME, fields(schema_of::<VolumeView>)], READ],
         body: None,
         answers: &[ONE],
@@ -114,7 +115,7 @@ pub const OPERATIONS: &[Operation] = &[
         id: "patchVolume",
         needs: Need::Endpoint(Access::Operator),
         tag: "volumes",
-        summary: "Makes a volume larger, or gives it other labels, also while it is mounted.",
+        summary: "Grow a volume or replace its labels. The volume may be mounted.",
         parameters: &[&[NAME], CHANGE],
         body: Some(Body {
             schema: schema_of::<VolumeChange>,
@@ -139,10 +140,11 @@ pub const OPERATIONS: &[Operation] = &[
         // Its disk is charged to nobody afterwards, so this is not the endpoint's own to do.
         needs: Need::Cell(Access::Operator),
         tag: "volumes",
-        summary: "Forgets a volume that nobody mounts; its files stay, and can be adopted.",
+        summary: "Forget a volume that no container mounts. Its files are kept and can be adopted.",
         parameters: &[&[SPARE], WRITE],
         body: None,
-        answers: &[Answer { status: 204, summary: "It is gone.", content: &[], etag: false }],
+        answers: &[Answer { status: 204, summary: "The object was \
+            removed.", content: &[], etag: false }],
         problems: &[Kind::Ambiguous, Kind::InUse, Kind::Conflict],
         links: &[],
         handler: handler!(forget),
@@ -186,15 +188,15 @@ async fn patch(call: Call) -> Result<HttpResponse, Problem> {
         }
         (None, Some(labels)) if labels.contains_key(CAPACITY_LABEL) => {
             let detail = format!(
-                "the label {CAPACITY_LABEL} is for docker volume create, and is not kept; say size_bytes, as \
-                 berth volume resize does"
+                "the label {CAPACITY_LABEL} applies only to docker volume create and is not \
+                 stored; set size_bytes, or use berth volume resize"
             );
             return Err(Problem::new(Kind::Contradiction, detail));
         }
         (None, Some(labels)) => ("label volume", CommandBody::LabelVolume { id, labels }),
         // Its schema lets neither through: one could be done, and the other refused.
         (Some(_), Some(_)) | (None, None) => {
-            let detail = "say one of size_bytes and labels";
+            let detail = "specify exactly one of size_bytes and labels";
             return Err(Problem::new(Kind::Contradiction, detail));
         }
     };

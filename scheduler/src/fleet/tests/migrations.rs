@@ -107,8 +107,8 @@ fn what_cannot_move_is_told_why() {
     assert_eq!(to(&mut cell, 2), Obstacle::Starting);
     cell.started(1, 1, epoch);
     assert!(matches!(to(&mut cell, 1), Obstacle::AlreadyThere { .. }));
-    assert!(to(&mut cell, 3).to_string().contains("move it cold"));
-    assert!(to(&mut cell, 4).to_string().starts_with("host-4 does not reach store-100"));
+    assert!(to(&mut cell, 3).to_string().contains("use a cold migration"));
+    assert!(to(&mut cell, 4).to_string().starts_with("host-4 cannot reach store-100"));
     assert!(matches!(to(&mut cell, 5), Obstacle::Refused { refusal: Refusal::OtherCluster, .. }));
     cell.apply(CommandBody::PauseContainer { id: vm_id(1), paused: true }).unwrap();
     assert_eq!(to(&mut cell, 2), Obstacle::Paused);

@@ -132,7 +132,7 @@ fn what_is_not_copied_is_refused_by_name() {
         maintenance,
     };
     cell.apply_as_system(shut(true)).unwrap();
-    assert!(refusal(&mut cell, live()).contains("host-2 will not do"));
+    assert!(refusal(&mut cell, live()).contains("host-2 cannot run it"));
     cell.apply_as_system(shut(false)).unwrap();
     cell.create_spec(2, 101, mounting(&[(1, true)]));
     assert!(refusal(&mut cell, live()).contains("volume data-1 is another container's too"));

@@ -30,7 +30,8 @@ fn volumes_that_no_host_reaches_together_are_explained() {
     let mut story = story(&[(1, 101), (2, 102)]);
     story.cell.apply(new_container(1, mounting(&[(1, true), (2, true)]))).unwrap();
     let refused = story.step();
-    let expected = "vm-1: 0 of 3 hosts fit: 3 refused by datastores; the first: it does not reach ";
+    let expected =
+        "vm-1: 0 of 3 hosts fit: 3 refused by datastores; first reason: the host cannot reach ";
     assert!(refused.starts_with(expected), "{refused}");
 }
 

@@ -187,8 +187,8 @@ fn a_volume_goes_where_all_hosts_of_before_reach_it() {
     let (datastore, maintenance) = (store("wide"), true);
     let shut = CommandBody::SetDatastoreMaintenance { datastore, maintenance };
     cell.apply(EndpointId::SYSTEM, shut);
-    let nowhere =
-        "no other datastore of class ssd has room and all of its hosts; name one with --to";
+    let nowhere = "no other datastore of class ssd has enough free capacity and is reachable from \
+                   the same hosts; choose one with --to";
     assert_eq!(cell.destination(1, None), Err(nowhere.to_owned()));
 }
 
@@ -196,11 +196,11 @@ fn a_volume_goes_where_all_hosts_of_before_reach_it() {
 fn what_no_host_could_do_or_would_leave_a_container_without_one_is_refused() {
     let mut cell = Cell::new();
     cell.volume(1, &[]);
-    let apart = "no host reaches both old and far; back volume data-1 up and restore it there";
+    let apart = "no host reaches both old and far; back up volume data-1 and restore it there";
     assert_eq!(cell.destination(1, Some("far")), Err(apart.to_owned()));
     cell.container(1, "local");
-    let without =
-        "container db-1 also needs its own disk on local, and no host reaches that and near";
+    let without = "container db-1 also needs its own disk on local, and no host reaches both that \
+                   datastore and near";
     assert_eq!(cell.destination(1, Some("near")), Err(without.to_owned()));
     assert_eq!(cell.destination(1, Some("wide")), Ok(store("wide")));
 }
@@ -218,7 +218,8 @@ fn each_kind_of_thing_that_is_left_is_named() {
         CommandBody::StartVolumeJob { id: volume_id(n), work }
     };
     cell.apply(OWNER, start(2));
-    let stays = "its snapshots a, b move only while no container has it; stop db-1 and drain again";
+    let stays =
+        "its snapshots a, b can move only while no container uses it; stop db-1 and drain again";
     let line = |n: u8, to: Option<&str>, stays: Option<&str>| DrainedVolumeView {
         volume: format!("default/data-{n}"),
         to: to.map(str::to_owned),
