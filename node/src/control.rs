@@ -27,27 +27,27 @@ const SEND_TIMEOUT: Duration = Duration::from_secs(5);
 /// Why a link between processes of a host failed. After any of these it is useless.
 #[derive(Debug, thiserror::Error)]
 pub enum ControlError {
-    #[error("cannot reach the socket {}", path.display())]
+    #[error("cannot connect to socket {}", path.display())]
     Connect {
         path: PathBuf,
         #[source]
         source: io::Error,
     },
-    #[error("cannot serve the socket {}", path.display())]
+    #[error("cannot listen on socket {}", path.display())]
     Bind {
         path: PathBuf,
         #[source]
         source: io::Error,
     },
-    #[error("socket {} is served by another process; is it running twice?", .0.display())]
+    #[error("socket {} is in use by another process; check for a second instance", .0.display())]
     Taken(PathBuf),
-    #[error("peer runs as user {0}, which is neither ours nor root")]
+    #[error("peer runs as user {0}, which is neither this process's user nor root")]
     Stranger(u32),
     #[error("connection failed")]
     Io(#[source] io::Error),
     #[error("peer did not {0} in time")]
     TimedOut(&'static str),
-    #[error("peer closed the link before its hello")]
+    #[error("peer closed the connection before the handshake")]
     ClosedEarly,
     #[error(transparent)]
     Frame(#[from] FrameError),
@@ -97,7 +97,7 @@ impl ControlLink {
         link.send(ours).await?;
         let theirs = tokio::time::timeout(HELLO_TIMEOUT, link.receive::<Hello>())
             .await
-            .map_err(|_| ControlError::TimedOut("say hello"))??
+            .map_err(|_| ControlError::TimedOut("complete the handshake"))??
             .ok_or(ControlError::ClosedEarly)?;
         agree(ours, &theirs)?;
         Ok(link)
@@ -107,7 +107,7 @@ impl ControlLink {
         let bytes = frame(&codec::encode(message));
         tokio::time::timeout(SEND_TIMEOUT, self.stream.write_all(&bytes))
             .await
-            .map_err(|_| ControlError::TimedOut("take a message"))?
+            .map_err(|_| ControlError::TimedOut("read a message"))?
             .map_err(ControlError::Io)
     }
 

@@ -74,7 +74,7 @@ pub struct Gatherer {
 
 /// The kernel does not say what every machine has.
 #[derive(Debug, thiserror::Error)]
-#[error("cannot read {path} of this machine")]
+#[error("cannot read {path} on this host")]
 pub struct FactsError {
     path: &'static str,
     #[source]

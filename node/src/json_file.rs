@@ -56,7 +56,8 @@ impl JsonFormat {
         let (found, known) = (kept.format, self.0);
         if found != known {
             return Err(io::Error::other(format!(
-                "format {found} is not known, this build reads {known}; run the release that wrote it"
+                "unsupported format {found}, this build reads {known}; run the release that wrote \
+                 the file"
             )));
         }
         Ok(kept.content)

@@ -19,10 +19,11 @@ const CONNECTIONS: usize = 64;
 #[derive(Debug, thiserror::Error)]
 pub enum MetricsServerError {
     #[error(
-        "metrics would be served in the clear on {0}; give it certificates, or listen on loopback"
+        "refusing to serve metrics without TLS on {0}; configure certificates, or listen on \
+         loopback"
     )]
     InTheClear(SocketAddr),
-    #[error("cannot serve metrics on {address}; another process may have the port")]
+    #[error("cannot serve metrics on {address}; check whether another process uses the port")]
     Bind {
         address: SocketAddr,
         #[source]
@@ -72,7 +73,7 @@ async fn metrics(registry: Data<Registry>) -> HttpResponse {
             HttpResponse::Ok().insert_header((CONTENT_TYPE, exposition::CONTENT_TYPE)).body(text)
         }
         Err(error) => {
-            tracing::error!(%error, "metrics cannot be shown");
+            tracing::error!(%error, "cannot encode metrics");
             HttpResponse::InternalServerError().body(format!("{error}\n"))
         }
     }

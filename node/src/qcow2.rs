@@ -31,10 +31,11 @@ pub fn header(disk: &Path) -> io::Result<Header> {
         file.read_exact_at(&mut bytes, at).map(|()| bytes)
     };
     if field(0)? != MAGIC {
-        return Err(io::Error::other("it is no disk of ours"));
+        return Err(io::Error::other("not a qcow2 file"));
     }
     if u64::from_be_bytes(field(72)?) & DATA_ELSEWHERE != 0 {
-        return Err(io::Error::other("it names another file for its data; was it tampered with?"));
+        return Err(io::Error::other(
+            "the disk refers to an external data file; it may have been tampered with"));
     }
     Ok(Header {
         size: Bytes(u64::from_be_bytes(field(24)?)),
@@ -70,6 +71,6 @@ mod tests {
         assert!(header(&directory.path().join("alone")).unwrap().has_snapshots);
         let elsewhere = format!("data_file={}", directory.path().join("data").display());
         let text = made("hollow", &["-o", &elsewhere]).unwrap_err().to_string();
-        assert!(text.contains("another file for its data"), "{text}");
+        assert!(text.contains("an external data file"), "{text}");
     }
 }

@@ -40,7 +40,7 @@ pub async fn run(
 ) {
     let stand = |standing| {
         if word.borrow().standing != standing {
-            tracing::warn!(?standing, "this host stands otherwise");
+            tracing::warn!(?standing, "host connectivity changed");
         }
         word.send_modify(|word| word.standing = standing);
         metrics.standing_is(name(standing));

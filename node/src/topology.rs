@@ -110,7 +110,7 @@ fn numbers(list: &str) -> io::Result<Vec<usize>> {
 /// A list as the kernel writes it: `0-3,8,10-11`. Numbers from `limit` on are left out.
 fn numbers_below(list: &str, limit: usize) -> io::Result<Vec<usize>> {
     let malformed = || {
-        let text = format!("`{list}` is no list of numbers");
+        let text = format!("`{list}` is not a list of numbers");
         io::Error::new(io::ErrorKind::InvalidData, text)
     };
     let number = |text: &str| text.parse::<usize>().map_err(|_| malformed());

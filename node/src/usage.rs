@@ -45,7 +45,7 @@ pub async fn run(
         let used = between(&before, &now);
         let runs = used.len();
         if contact.borrow().watch.is_some() && session.post(Testify(FromNode::Usage(used))) {
-            tracing::debug!(runs, "usage is told");
+            tracing::debug!(runs, "usage reported");
             metrics.usage_told.inc();
         }
         before = now;

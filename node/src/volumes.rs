@@ -63,11 +63,12 @@ pub fn disks(reached: &Reached, spec: &ContainerSpec) -> Result<Vec<VolumeDisk>,
         let Mount::Volume(VolumeMount { volume: id, read_only, found, .. }) = mount else {
             continue;
         };
-        let volume = *found.ok_or_else(|| format!("the cell does not know {id}"))?;
+        let volume = *found.ok_or_else(|| format!("the cell has no volume {id}"))?;
         let VolumePlace::Disk { datastore, folder } = &volume.place else { continue };
         let Some(reached) = reached.get(datastore) else {
             let name = &volume.name;
-            return Err(format!("this host does not reach {datastore}, where volume {name} is"));
+            return Err(format!(
+                "this host cannot reach datastore {datastore}, which holds volume {name}"));
         };
         let directory = reached.volume(folder, id);
         let disk = disks.entry(id).or_insert(VolumeDisk { volume, directory, writes: false });
@@ -79,7 +80,7 @@ pub fn disks(reached: &Reached, spec: &ContainerSpec) -> Result<Vec<VolumeDisk>,
 /// Writes each `volume.json` that is not there. Where there should be a disk already, nothing is made.
 pub fn describe(disks: &[VolumeDisk]) -> Result<(), LaunchError> {
     for disk in disks.iter().filter(|disk| disk.volume.state == VolumeState::Planned) {
-        begin(disk).map_err(LaunchError::io("describe the volume in", &disk.directory))?;
+        begin(disk).map_err(LaunchError::io("write the volume description in", &disk.directory))?;
     }
     Ok(())
 }
@@ -113,7 +114,7 @@ pub fn claim(disks: &[VolumeDisk], container: ContainerId, epoch: Epoch) -> Resu
         refuse_later(&disk.directory, *volume_epoch).map_err(failed)?;
         work::refuse_half(&disk.directory).map_err(failed)?;
         if moving::moved_to(&disk.directory).map_err(failed)?.is_some() {
-            return Err(format!("volume {name} was moved a moment ago; start it again"));
+            return Err(format!("volume {name} was just moved; start the container again"));
         }
         if disk.writes {
             let owner = Owner { volume_epoch: *volume_epoch, container, epoch };
@@ -132,7 +133,7 @@ pub fn remove(
 ) -> io::Result<Option<PathBuf>> {
     // An attempt at its last job that nobody wants any more may not have heard of that.
     let turn = Turn::take(datastore, folder, id)?;
-    let turn = turn.ok_or_else(|| io::Error::other("a job of it still goes on"))?;
+    let turn = turn.ok_or_else(|| io::Error::other("a job on the volume is still running"))?;
     let directory = datastore.volume(folder, id);
     refuse_later(&directory, epoch)?;
     let grave = datastore.throw_away(&directory)?;
@@ -172,8 +173,8 @@ fn refuse_later(directory: &Path, epoch: Epoch) -> io::Result<()> {
     match owner(directory)?.filter(|owner| owner.volume_epoch > epoch) {
         None => Ok(()),
         Some(Owner { volume_epoch, container, .. }) => Err(io::Error::other(format!(
-            "its disk was written under epoch {} since, by container {}, and this is epoch {}; does \
-             another cell have it?",
+            "the disk was written under the later epoch {} by container {}, but this is epoch {}; \
+             check whether another cell uses the volume",
             volume_epoch.0,
             container.short(),
             epoch.0
@@ -205,7 +206,8 @@ pub fn find(datastore: &Datastore, folder: &str) -> io::Result<Vec<Volume>> {
             Ok(volume) => volumes.extend(volume),
             Err(error) => {
                 let datastore = &datastore.name;
-                tracing::warn!(datastore, folder, volume = %id, %error, "a volume is left out");
+                tracing::warn!(datastore, folder, volume = %id, %error,
+                    "skipping an unreadable volume");
             }
         }
     }
@@ -227,7 +229,7 @@ fn look_at(datastore: &Datastore, folder: &str, id: VolumeId) -> io::Result<Opti
         disk => disk?,
     };
     if !disk.stands_alone {
-        return Err(io::Error::other("its disk stands on another, which is not here"));
+        return Err(io::Error::other("the disk depends on a backing file"));
     }
     let epoch = owner(&directory)?.map_or(volume.epoch, |owner| owner.volume_epoch);
     let place = VolumePlace::Disk { datastore: datastore.id, folder: folder.to_owned() };

@@ -78,7 +78,7 @@ install() {
     step 'a container is a clone, under KVM, jailed, and writes its disk and a volume on NFS'
     await 900 metric '^berth_node_spare_machines(\{.*\})? 1'
     run_app
-    journalctl -u berth-node | grep -c 'machine is a clone'
+    journalctl -u berth-node | grep -c 'VM started as a clone'
     local pid
     pid=$(qemu)
     assert_jailed "$pid"

@@ -40,7 +40,7 @@ impl OwnMounts {
     /// `berth up` must be gone.
     pub fn give(cell: &Cell, host: &Host) -> OwnMounts {
         let mut own = OwnMounts { processes: Vec::new(), servers: Vec::new() };
-        for (kind, ready) in [("keeper", "lease is kept"), ("node", "registered with the leader")] {
+        for (kind, ready) in [("keeper", "lease is held"), ("node", "registered with the leader")] {
             let process = host.process(cell, kind);
             let text = |key: &str| process[key].as_str().expect("text");
             let said = || std::fs::read_to_string(text("log")).unwrap_or_default();

@@ -78,7 +78,8 @@ pub async fn pull(order: PullOrder, room: bool, mut sender: LinkSender) {
     sender.send(&FromNode::Accepted).await.unwrap();
     let Wanted::Tag(tag) = order.wanted else { return };
     if tag == "large" && !room {
-        let reason = "no space left on datastore `shared`; free some, or load to another".into();
+        let reason =
+            "no space left on datastore `shared`; free some space or use another datastore".into();
         return sender.send(&FromNode::Failed(reason)).await.unwrap();
     }
     if tag == "none" {

@@ -65,7 +65,8 @@ impl Agent {
         let Some(reached) = reached else {
             self.undiscarded.insert(container, datastore);
             let container = container.short();
-            tracing::warn!(container, %datastore, "cannot discard: datastore is not reached");
+            tracing::warn!(container, %datastore,
+                "cannot delete the container's files: datastore is unreachable");
             return;
         };
         let visit = self.visits.get(&container).cloned();
@@ -80,7 +81,8 @@ impl Agent {
             move |outcome, actor, context| match outcome {
                 Ok(grave) => actor.discarded(container, grave, context),
                 Err(error) => {
-                    tracing::warn!(container = container.short(), %error, "cannot discard yet");
+                    tracing::warn!(container = container.short(), %error,
+                        "cannot delete the container's files; will retry");
                     actor.undiscarded.insert(container, datastore);
                 }
             },
@@ -124,7 +126,8 @@ impl Agent {
             // Another node may have swept it.
             Ok(Err(error)) if error.kind() != io::ErrorKind::NotFound => {
                 let container = container.short();
-                tracing::warn!(container, %error, "output of a removed container stays for now");
+                tracing::warn!(container, %error,
+                    "cannot delete the output of a removed container");
             }
             Ok(_) | Err(_) => {}
         }));

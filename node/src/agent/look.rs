@@ -42,7 +42,8 @@ pub async fn look(reached: &Reached, run_directory: &Path, wanted: Wanted) -> Lo
     match tokio::task::spawn_blocking(move || traces(&directory, epoch)).await {
         Ok(Ok(true)) => Look::Traces(settings),
         Ok(Ok(false)) if settings.order.ran => {
-            Look::Impossible("it ran, but nothing is left of that run".to_owned())
+            Look::Impossible(
+                "the container VM was started, but the host has no record of that run".to_owned())
         }
         Ok(Ok(false)) => Look::Fresh(settings),
         Ok(Err(error)) => {
@@ -59,7 +60,8 @@ pub fn settings_of(
     wanted: Wanted,
 ) -> Result<VmSettings, String> {
     let Wanted { container, epoch, datastore, order } = wanted;
-    let reach = |id| reached.get(&id).ok_or_else(|| format!("this host does not reach {id}"));
+    let reach = |id| reached.get(&id).ok_or_else(|| format!(
+        "this host cannot reach datastore {id}"));
     Ok(VmSettings {
         container,
         epoch,

@@ -34,13 +34,14 @@ impl Agent {
             let stage = match step {
                 Step::Receive => {
                     if let Err(reason) = self.receive(*container, order) {
-                        let reason = format!("the target cannot have it: {reason}");
+                        let reason = format!(
+                            "the target cannot receive the container VM: {reason}");
                         self.give_up(*container, order, number, reason, context);
                     }
                     Stage::Open
                 }
                 Step::Settle => {
-                    let reason = "its run has ended, or is not where it was looked for".to_owned();
+                    let reason = "the run has ended or is not on the expected host".to_owned();
                     self.give_up(*container, order, number, reason, context);
                     Stage::Open
                 }
@@ -104,7 +105,7 @@ impl Agent {
     fn receive(&mut self, container: ContainerId, order: &VmOrder) -> Result<(), String> {
         let (Want::Receive { run, .. }, Some(migration)) = (&order.want, self.migration(order))
         else {
-            return Err("it is not ordered".to_owned());
+            return Err("the assignment has no such migration".to_owned());
         };
         let (reached, epoch) = (self.around.datastores.borrow().clone(), order.epoch);
         let wanted =
@@ -142,11 +143,12 @@ impl Agent {
                 }
                 // Only this host could decide otherwise.
                 None if is_sure_to_stay => Ok(Fact::VmStayed { container, number, reason }),
-                None => Err(std::io::Error::other("its datastore is not reached")),
+                None => Err(std::io::Error::other("the container VM's datastore is unreachable")),
             };
             if let Err(error) = &settled {
                 let container = container.short();
-                tracing::warn!(container, %number, %error, "cannot settle a migration yet");
+                tracing::warn!(container, %number, %error,
+                    "cannot record the outcome of a migration; will retry");
                 tokio::time::sleep(BEAT).await;
             }
             settled

@@ -150,7 +150,7 @@ impl Agent {
             return self.end_left_visit(settings);
         }
         let (container, epoch) = (settings.container, settings.epoch);
-        tracing::info!(container = container.short(), epoch = epoch.0, "run is adopted");
+        tracing::info!(container = container.short(), epoch = epoch.0, "adopted an existing run");
         let (hypervisor, facts) = (self.around.hypervisor.clone(), self.facts.clone());
         let (networks, metrics) = (self.around.networks.clone(), self.around.vm_metrics.clone());
         let handle = vm::adopt(settings, hypervisor, networks, facts, metrics);

@@ -29,7 +29,8 @@ impl Agent {
         error: String,
         context: &mut Context<Self>,
     ) {
-        tracing::error!(container = container.short(), epoch = epoch.0, error, "run is impossible");
+        tracing::error!(container = container.short(), epoch = epoch.0, error,
+            "cannot start the run");
         let exit = Exit { code: NOT_STARTED, oom_killed: false, error };
         let finished_at = clock::now();
         self.observed(Fact::VmStartFailed { container, epoch, exit, finished_at }, context);

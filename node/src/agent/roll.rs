@@ -35,7 +35,8 @@ impl Agent {
         let container = settings.container;
         let Some(datastore) = self.datastore_of(run) else {
             let (container, directory) = (container.short(), settings.directory.display());
-            tracing::error!(container, %directory, "a run cannot be told: datastore is not reached");
+            tracing::error!(container, %directory,
+                "cannot answer the roll call: a run's datastore is unreachable");
             return None;
         };
         let started_at = match *run.phase().borrow() {

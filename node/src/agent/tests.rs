@@ -211,7 +211,7 @@ async fn a_container_on_a_datastore_out_of_reach_fails_to_start_and_says_why() {
     let Fact::VmStartFailed { exit, .. } = node.fact().await else {
         panic!("it cannot start");
     };
-    assert!(exit.error.contains("does not reach"), "{}", exit.error);
+    assert!(exit.error.contains("cannot reach datastore"), "{}", exit.error);
 }
 
 #[actix_rt::test]

@@ -173,7 +173,7 @@ impl Agent {
         }
         // Also one that is still to be started, once the last visit is over.
         if matches!(self.local.get(&container), Some(Local::Run { .. } | Local::Discarding)) {
-            return Err("the container runs or is being removed; try again".to_owned().into());
+            return Err("the container is running or being removed; try again".to_owned().into());
         }
         let open = || self.visits.values().filter(|open| !open.is_over());
         // The one with the fewest in it is over first.
@@ -184,7 +184,7 @@ impl Agent {
         let reached = self.around.datastores.borrow().clone();
         let reach = |id| {
             let found = reached.get(&id);
-            found.ok_or_else(|| format!("this host does not reach {id}"))
+            found.ok_or_else(|| format!("this host cannot reach datastore {id}"))
         };
         let (own, image) = (reach(datastore)?, reach(order.image_datastore)?);
         let run_directory = self.around.run_directory.join(format!("{container}/0"));

@@ -65,7 +65,7 @@ pub struct Datastore {
 #[derive(Debug, thiserror::Error)]
 pub enum DatastoreError {
     #[error(
-        "datastore `{name}`: {} is not there; make the directory, or mount it first",
+        "datastore `{name}`: {} does not exist; create the directory or mount it",
         path.display()
     )]
     Missing { name: String, path: PathBuf },
@@ -75,7 +75,7 @@ pub enum DatastoreError {
     )]
     Unmarked { name: String, path: PathBuf },
     #[error(
-        "datastore `{name}`: {} is not mounted; mount it, or delete {} to make a new, empty \
+        "datastore `{name}`: {} is not mounted; mount it, or delete {} to create a new, empty \
          datastore there",
         path.display(),
         record.display()
@@ -84,7 +84,7 @@ pub enum DatastoreError {
     #[error("datastore `{name}`: {} is not a directory", path.display())]
     NotADirectory { name: String, path: PathBuf },
     #[error(
-        "datastore `{name}`: {} cannot be written; mount it read-write or give berth the right",
+        "datastore `{name}`: {} is not writable; mount it read-write or fix its permissions",
         path.display()
     )]
     ReadOnly {
@@ -93,7 +93,7 @@ pub enum DatastoreError {
         #[source]
         source: io::Error,
     },
-    #[error("datastore `{name}`: no space left in {}; free some", path.display())]
+    #[error("datastore `{name}`: no space left in {}; free some space", path.display())]
     Full { name: String, path: PathBuf },
     #[error(
         "datastore `{name}`: {} is marked as `{found}`; correct the name or the path",
@@ -101,7 +101,7 @@ pub enum DatastoreError {
     )]
     OtherName { name: String, path: PathBuf, found: String },
     #[error(
-        "datastore `{name}`: marker in {} has format {found}, this build knows {FORMAT}; \
+        "datastore `{name}`: marker in {} has format {found}, but this build supports {FORMAT}; \
          run a newer release",
         path.display()
     )]
@@ -154,7 +154,7 @@ impl Datastore {
                 return Err(DatastoreError::Missing { name, path });
             }
             Err(source) => {
-                return Err(DatastoreError::Io { name, path, what: "look at", source });
+                return Err(DatastoreError::Io { name, path, what: "access", source });
             }
         }
         let marker = match read_marker(options)? {
@@ -168,7 +168,7 @@ impl Datastore {
         let datastore = Datastore { id: marker.id, name, path, class, labels };
         for directory in DIRECTORIES {
             let made = fs::create_dir_all(datastore.path.join(directory));
-            made.map_err(|source| trouble(options, "make directories in", source))?;
+            made.map_err(|source| trouble(options, "create directories in", source))?;
         }
         Ok(datastore)
     }

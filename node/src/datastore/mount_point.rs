@@ -34,7 +34,8 @@ pub(super) fn register(
             .and_then(|()| fs::File::open(&partial)?.sync_data())
             .and_then(|()| fs::rename(&partial, &record));
         if let Err(error) = written {
-            tracing::warn!(record = %record.display(), %error, "cannot record a datastore's mount");
+            tracing::warn!(record = %record.display(), %error,
+                "cannot record the datastore's mount point");
         }
     }
     Ok(datastore)

@@ -184,7 +184,8 @@ impl Watched {
             let _ = tell.send((since.elapsed(), outcome));
         };
         if let Err(error) = std::thread::Builder::new().name("datastore".into()).spawn(look) {
-            tracing::warn!(datastore = self.options.name, %error, "datastore is not looked at");
+            tracing::warn!(datastore = self.options.name, %error,
+                "cannot start a thread to probe the datastore");
         }
         Begun { since, answer }
     }
@@ -201,7 +202,7 @@ impl Watched {
         match outcome {
             Ok(found) => {
                 if self.refused.take().is_some() {
-                    tracing::info!(datastore = name, "datastore is reached again");
+                    tracing::info!(datastore = name, "datastore is reachable again");
                 }
                 self.found = Some(found);
             }
@@ -209,7 +210,7 @@ impl Watched {
             Err(error) => {
                 let (trouble, text) = (error.trouble(), error.to_string());
                 if self.refused.as_ref().is_none_or(|refused| refused.text != text) {
-                    tracing::error!(datastore = name, error = text, "datastore is not reached");
+                    tracing::error!(datastore = name, error = text, "datastore is unreachable");
                     self.refused = Some(Refused { trouble, text });
                 }
             }
@@ -222,9 +223,9 @@ impl Watched {
         }
         let (datastore, seconds) = (&self.options.name, took.as_secs_f64());
         if self.pace.slow {
-            tracing::warn!(datastore, seconds, "datastore is slow; nothing new is placed there");
+            tracing::warn!(datastore, seconds, "datastore is slow; new placements avoid it");
         } else {
-            tracing::info!(datastore, seconds, "datastore is fast again");
+            tracing::info!(datastore, seconds, "datastore latency is normal again");
         }
     }
 }

@@ -202,15 +202,15 @@ pub struct ProcessUsage {
 /// The hypervisor's monitor did not do as it was told.
 #[derive(Debug, thiserror::Error)]
 pub enum MonitorError {
-    #[error("the hypervisor did not answer within {0:?}; it may be frozen")]
+    #[error("the hypervisor did not respond within {} s; it may be frozen", .0.as_secs_f64())]
     Silent(Duration),
     #[error("the hypervisor closed its monitor connection")]
     Closed,
-    #[error("the hypervisor said something that is no answer: {0}")]
+    #[error("the hypervisor sent an invalid response: {0}")]
     Malformed(String),
     #[error("the hypervisor refused `{command}`: {reason}")]
     Refused { command: String, reason: String },
-    #[error("cannot talk to the hypervisor's monitor")]
+    #[error("the connection to the hypervisor's monitor failed")]
     Io(#[source] io::Error),
 }
 
@@ -231,29 +231,30 @@ pub enum LaunchError {
     NotStarted { last_words: String },
     #[error("disk {} {}; a container VM of an earlier epoch may still run", .0.display(), berth_model::availability::DISK_IS_LOCKED)]
     DiskInUse(PathBuf),
-    #[error("the hypervisor started but its monitor did not answer: {0}")]
+    #[error("the hypervisor started but its monitor did not respond: {0}")]
     Monitor(MonitorError),
     #[error(
-        "container VM was placed on NUMA nodes {nodes:?}, but {reason}; the facts that placed it no \
-         longer hold, start it again"
+        "container VM was placed on NUMA nodes {nodes:?}, but {reason}; the host has changed since \
+         the placement, so start the container again"
     )]
     Numa { nodes: Vec<u16>, reason: String },
     #[error(
-        "container VMs cannot be weighed against each other on this host: {reason}; start it on \
-         another host or without shares"
+        "this host cannot enforce CPU or memory shares: {reason}; start the container on another \
+         host or without shares"
     )]
     NoShares { reason: String },
     #[error(transparent)]
     Syslog(#[from] NearServer),
-    #[error("no control group for the hypervisor: {}", crate::causes::with_causes(.0))]
+    #[error("cannot create a control group for the hypervisor: {}", crate::causes::with_causes(.0))]
     Group(qemu::confinement::GroupsError),
     #[error("cannot {what} {}: {source}", path.display())]
     Io { what: &'static str, path: PathBuf, source: io::Error },
-    #[error("the disk of volume {name} is missing at {}; is its datastore complete?", path.display())]
+    #[error("the disk of volume {name} is missing at {}; check that its datastore is mounted and \
+        intact", path.display())]
     VolumeMissing { name: String, path: PathBuf },
     #[error(
-        "QEMU cannot be confined: {0}; correct that, or set `allow_unconfined = true` \
-         (`berth up --allow-unconfined`) to run it with fewer protections"
+        "QEMU cannot be confined: {0}; fix that, or set `allow_unconfined = true` (`berth up \
+         --allow-unconfined`) to run it with fewer protections"
     )]
     Unconfined(io::Error),
 }

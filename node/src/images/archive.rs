@@ -166,7 +166,7 @@ impl Archive {
     pub(super) fn document(&self, name: &str) -> Result<Vec<u8>, LoadError> {
         let refuse = |reason| LoadError::Document { what: name.to_owned(), reason };
         let Member::Document(section) = self.member(name)? else {
-            return Err(refuse("cannot be understood: it is no JSON".to_owned()));
+            return Err(refuse("cannot be parsed: not JSON".to_owned()));
         };
         if section.len() > DOCUMENT_MAX {
             return Err(refuse(format!("is larger than {} MiB", DOCUMENT_MAX >> 20)));
@@ -174,11 +174,11 @@ impl Archive {
         // One that is empty takes its time too.
         self.read.set(self.read.get() + section.len().max(BLOCK));
         if self.read.get() > DOCUMENTS_MAX {
-            return Err(refuse("is named too often".to_owned()));
+            return Err(refuse("is referenced too many times".to_owned()));
         }
         let mut document = Vec::new();
         section.clone().read_to_end(&mut document).map_err(|source| LoadError::Io {
-            what: format!("read `{name}` of the archive"),
+            what: format!("read `{name}` from the archive"),
             source,
         })?;
         Ok(document)
@@ -217,7 +217,7 @@ struct Bounded<R> {
 impl<R: Read> Read for Bounded<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         if self.over || self.damage.is_some() {
-            return Err(io::Error::other("the archive cannot be read on"));
+            return Err(io::Error::other("cannot read the rest of the archive"));
         }
         match self.source.read(buffer) {
             Ok(count) if count as u64 > self.left => {

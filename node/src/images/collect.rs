@@ -102,8 +102,10 @@ fn collect_by(
     let name = &datastore.name;
     match draft::sweep_lost(datastore, lease.now) {
         Ok(0) => {}
-        Ok(drafts) => tracing::info!(datastore = name, drafts, "what lost hosts left is deleted"),
-        Err(error) => tracing::warn!(datastore = name, %error, "what lost hosts left stays"),
+        Ok(drafts) => tracing::info!(datastore = name, drafts,
+            "deleted the staging directories of lost hosts"),
+        Err(error) => tracing::warn!(datastore = name, %error,
+            "cannot delete the staging directories of lost hosts"),
     }
     let Unneeded { images, mut standing, layers } = survey(datastore, needed)?;
     let mut collected = Collected::default();

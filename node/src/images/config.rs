@@ -57,9 +57,9 @@ pub fn describe(document: Vec<u8>) -> Result<Described, LoadError> {
         return Err(refuse(format!("is larger than {} MiB", DOCUMENT_MAX >> 20)));
     }
     let document =
-        String::from_utf8(document).map_err(|_| refuse("is not written in UTF-8".into()))?;
+        String::from_utf8(document).map_err(|_| refuse("is not valid UTF-8".into()))?;
     let parsed: Document = serde_json::from_str(&document)
-        .map_err(|error| refuse(format!("cannot be understood: {error}")))?;
+        .map_err(|error| refuse(format!("cannot be parsed: {error}")))?;
     // Docker takes an image that states no platform for its own. Without `rootfs` it is no image.
     let stated = |field: Option<String>, ours: &str| {
         let field = field.filter(|field| !field.is_empty());
@@ -79,7 +79,7 @@ pub fn describe(document: Vec<u8>) -> Result<Described, LoadError> {
     let digest = |text: &String| {
         let hex = text.strip_prefix("sha256:").unwrap_or_default();
         hex.parse()
-            .map_err(|_| refuse(format!("names a layer `{text}`, which is no sha256 digest")))
+            .map_err(|_| refuse(format!("lists layer `{text}`, which is not a sha256 digest")))
     };
     let layers = diff_ids.iter().map(digest).collect::<Result<_, _>>()?;
     let section = parsed.config.unwrap_or_default();
@@ -157,6 +157,6 @@ mod tests {
         let bad = check(serde_json::json!({
             "architecture": "amd64", "os": "linux", "rootfs": { "diff_ids": ["sha256:zz"] },
         }));
-        assert!(bad.err().unwrap().contains("no sha256 digest"));
+        assert!(bad.err().unwrap().contains("not a sha256 digest"));
     }
 }

@@ -68,7 +68,8 @@ impl Drop for Draft {
     fn drop(&mut self) {
         match fs::remove_dir_all(&self.path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                tracing::warn!(path = %self.path.display(), %error, "draft was left behind");
+                tracing::warn!(path = %self.path.display(), %error,
+                    "cannot remove a staging directory");
             }
             Ok(()) | Err(_) => {}
         }

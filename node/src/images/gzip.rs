@@ -36,7 +36,8 @@ pub fn pack(mut source: impl Read, mut sink: impl Write, threads: usize) -> io::
             let begun: Vec<_> =
                 pieces.iter().map(|piece| scope.spawn(move || pack_piece(piece))).collect();
             let wait = |thread: std::thread::ScopedJoinHandle<_>| {
-                thread.join().unwrap_or_else(|_| Err(io::Error::other("packing panicked")))
+                thread.join().unwrap_or_else(|_| Err(io::Error::other(
+                    "a compression thread panicked")))
             };
             begun.into_iter().map(wait).collect()
         });
@@ -56,7 +57,7 @@ fn pack_piece(piece: &[u8]) -> io::Result<(Vec<u8>, Crc)> {
     let mut compress = Compress::new(Compression::default(), false);
     compress.compress_vec(piece, &mut packed, FlushCompress::Sync)?;
     if compress.total_in() < piece.len() as u64 || packed.len() == packed.capacity() {
-        return Err(io::Error::other("a piece grew when it was packed"));
+        return Err(io::Error::other("a compressed chunk overflowed its buffer"));
     }
     Ok((packed, sum))
 }

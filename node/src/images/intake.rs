@@ -34,13 +34,13 @@ impl<T: Send + 'static> Work<T> {
             let _ = sender.send(work(&Watcher::unheard(flag)));
         };
         let begun = std::thread::Builder::new().name("image-layer".into()).spawn(run);
-        begun.map_err(|source| LoadError::Io { what: "begin to read a layer".into(), source })?;
+        begun.map_err(|source| LoadError::Io { what: "start reading a layer".into(), source })?;
         Ok(Work { outcome, _cancelled: cancelled })
     }
 
     pub async fn finish(self) -> Result<T, LoadError> {
         self.outcome.await.unwrap_or_else(|_| {
-            let source = io::Error::other("the work on it panicked");
+            let source = io::Error::other("the worker thread panicked");
             Err(LoadError::Io { what: "read a layer".into(), source })
         })
     }
@@ -97,7 +97,7 @@ impl Read for Feed {
             match self.pieces.blocking_recv() {
                 Some(Piece::Bytes(piece)) => (self.piece, self.read) = (piece, 0),
                 Some(Piece::End) => self.over = true,
-                None => return Err(io::Error::other("whoever sent it has left")),
+                None => return Err(io::Error::other("the sender disconnected")),
             }
         }
         let count = buffer.len().min(self.piece.len() - self.read);

@@ -120,7 +120,7 @@ impl StoredLayer {
         let known = serde_json::to_vec(&(digest, count)).unwrap_or_default();
         // Only saves work the next time.
         if let Err(error) = fs::write(self.path.with_file_name(PACKED), known) {
-            tracing::debug!(%error, "what a layer packs to is not kept");
+            tracing::debug!(%error, "cannot cache the compressed digest of a layer");
         }
         Ok((Section::of(Arc::new(sink), count), digest))
     }
@@ -224,7 +224,7 @@ pub fn reread(
     if damaged {
         // What comes takes the place of one without its record.
         if let Err(error) = fs::remove_file(layer.path.with_file_name(RECORD)) {
-            tracing::warn!(layer = label.name, %error, "a damaged layer stays as it is");
+            tracing::warn!(layer = label.name, %error, "cannot invalidate a damaged layer");
         }
         return Err(LoadError::LayerDamaged(layer.record.id.short()));
     }
@@ -362,7 +362,7 @@ impl<R: Read> Read for Keeping<R> {
         let count = self.source.read(buffer)?;
         if let Err(error) = self.file.write_all(&buffer[..count]) {
             self.failure = Some(error);
-            return Err(io::Error::other("what was read cannot be kept"));
+            return Err(io::Error::other("cannot write the layer to the datastore"));
         }
         self.hash.iter_mut().for_each(|hash| hash.update(&buffer[..count]));
         self.written += count as u64;
@@ -389,7 +389,7 @@ impl<R: Read> Read for Hashing<R> {
         self.count += count as u64;
         if self.count > self.limit {
             return Err(io::Error::other(
-                "it unpacks to more than the node's limit (`limits.archive_mib`)",
+                "the unpacked size exceeds the node's limit (`limits.archive_mib`)",
             ));
         }
         Ok(count)

@@ -240,7 +240,7 @@ fn reference(text: &str) -> Result<String, LoadError> {
 fn parse<T: for<'de> Deserialize<'de>>(what: &str, document: &[u8]) -> Result<T, LoadError> {
     serde_json::from_slice(document).map_err(|error| LoadError::Document {
         what: what.to_owned(),
-        reason: format!("cannot be understood: {error}"),
+        reason: format!("cannot be parsed: {error}"),
     })
 }
 
@@ -267,7 +267,7 @@ fn blob_name(digest: &str) -> Result<String, LoadError> {
         Some(hex) => Ok(format!("blobs/sha256/{hex}")),
         None => Err(LoadError::Document {
             what: digest.chars().take(80).collect(),
-            reason: "is no sha256 digest".into(),
+            reason: "is not a sha256 digest".into(),
         }),
     }
 }

@@ -67,29 +67,31 @@ use watcher::{CancelOnDrop, Watcher};
 /// Why an archive, or an image in it, was refused. The text goes to the client, causes included.
 #[derive(Debug, thiserror::Error)]
 pub enum LoadError {
-    #[error("the archive is no image archive")]
+    #[error("the file is not an image archive")]
     Archive(#[source] berth_tar::TarError),
-    #[error("the archive holds neither manifest.json nor index.json; make it with `docker save`")]
+    #[error(
+        "the archive contains neither manifest.json nor index.json; create it with `docker save`")]
     NoManifest,
-    #[error("the archive holds no image for linux/amd64")]
+    #[error("the archive contains no image for linux/amd64")]
     NoImage,
-    #[error("the archive is broken: `{0}` is named in it but missing")]
+    #[error("invalid archive: `{0}` is referenced but missing")]
     Missing(String),
-    #[error("the archive is broken: `{what}` {reason}")]
+    #[error("invalid archive: `{what}` {reason}")]
     Document { what: String, reason: String },
-    #[error("`{what}` is broken: it does not have the digest {expected}")]
+    #[error("`{what}` is corrupt: it does not have the digest {expected}")]
     Digest { what: String, expected: String },
-    #[error("the archive is broken: image {image} has {described} layers, but {found} are there")]
+    #[error(
+        "invalid archive: image {image} declares {described} layers, but the archive has {found}")]
     LayerCount { image: String, described: usize, found: usize },
-    #[error("layer `{layer}` is broken")]
+    #[error("layer `{layer}` is corrupt")]
     Layer { layer: String, source: berth_tar::TarError },
-    #[error("layer `{layer}` is refused")]
+    #[error("layer `{layer}` is invalid")]
     Tree { layer: String, source: tree::TreeError },
-    #[error("`{0}` is no valid image reference")]
+    #[error("`{0}` is not a valid image reference")]
     Reference(String),
     #[error("image {image} is for {platform}, but container VMs run linux/amd64")]
     Platform { image: String, platform: String },
-    #[error("{what} is damaged: it ends early or its {packing} data is wrong")]
+    #[error("{what} is damaged: truncated or invalid {packing} data")]
     Packed {
         what: String,
         packing: &'static str,
@@ -101,9 +103,9 @@ pub enum LoadError {
         Bytes(*limit)
     )]
     TooLarge { limit: u64 },
-    #[error("no space left on datastore `{datastore}`; free some, or load to another")]
+    #[error("no space left on datastore `{datastore}`; free some space or use another datastore")]
     DatastoreFull { datastore: String },
-    #[error("the image cannot be made a disk")]
+    #[error("cannot build a base disk from the image")]
     Catalog(#[from] squashfs::CatalogError),
     #[error("layer {0} on the datastore is damaged; load or pull the image again")]
     LayerDamaged(String),

@@ -273,7 +273,8 @@ impl Inner {
                 {
                     failures = if download.received > before { 1 } else { failures + 1 };
                     let seconds = error.retry_after().map_or(1 << failures, |wait| wait.as_secs());
-                    tracing::info!(layer = short, %error, seconds, "a download broke off");
+                    tracing::info!(layer = short, %error, seconds,
+                        "layer download failed; retrying");
                     listener.layer(&short, LayerStep::Retrying { seconds }).await?;
                     tokio::time::sleep(Duration::from_secs(seconds)).await;
                 }
@@ -372,7 +373,7 @@ impl Download {
         let intake = self.intake.take().ok_or(LoadError::Cancelled)?;
         self.received += piece.len() as u64;
         if self.received > most {
-            let reason = "a layer is longer than its manifest says".to_owned();
+            let reason = "a layer is larger than the size in its manifest".to_owned();
             return Err(RegistryError::Answer(reason).into());
         }
         self.intake = Some(intake.push(piece).await?);

@@ -133,7 +133,7 @@ impl Inner {
             match session.upload(&url, digest, size, pieces).await {
                 Ok(()) => break,
                 Err(error) if error.passes() && tries < TRIES => {
-                    tracing::info!(layer = short, %error, "an upload broke off; it begins again");
+                    tracing::info!(layer = short, %error, "layer upload failed; retrying");
                     tokio::time::sleep(error.retry_after().unwrap_or_default()).await;
                     tries += 1;
                 }

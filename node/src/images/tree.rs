@@ -30,17 +30,17 @@ const AUFS_LINKS: &[u8] = b".wh..wh.plnk";
 /// Why layers are not a file system.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TreeError {
-    #[error("name `{0}` climbs out with `..`")]
+    #[error("path `{0}` escapes the image root with `..`")]
     Climbs(String),
-    #[error("name `{0}` is longer than 4,095 bytes or has a part longer than 255")]
+    #[error("path `{0}` is longer than 4,095 bytes or has a component longer than 255")]
     TooLong(String),
-    #[error("`{0}` lies below something that is no directory")]
+    #[error("a parent of `{0}` is not a directory")]
     BelowFile(String),
     #[error("`{0}` goes through too many symbolic links")]
     Loop(String),
-    #[error("hard link `{link}` names `{target}`, which is not there")]
+    #[error("hard link `{link}` points to `{target}`, which does not exist")]
     LinkTarget { link: String, target: String },
-    #[error("the image has more than 4,194,304 names, or they take more than 256 MiB")]
+    #[error("the image has more than 4,194,304 paths, or its paths exceed 256 MiB")]
     TooMany,
 }
 

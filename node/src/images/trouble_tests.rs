@@ -37,10 +37,10 @@ async fn what_is_broken_is_named_and_leaves_nothing_behind() {
     let again = serde_json::json!(vec![serde_json::json!({ "Config": "c" }); 20]).to_string();
     let again = tar_of(&[file("c", &[b' '; 4 << 20]), file("manifest.json", again.as_bytes())]);
     let cases: Vec<(&str, Vec<u8>)> = vec![
-        ("no image archive", b"not a tar at all, only words".repeat(40)),
-        ("cut off", cut),
-        ("gzip data is wrong", bent),
-        ("ends early", short),
+        ("not an image archive", b"not a tar at all, only words".repeat(40)),
+        ("tar is truncated", cut),
+        ("invalid gzip data", bent),
+        ("truncated or invalid", short),
         ("neither manifest.json nor index.json", tar_of(&[file("a", b"1")])),
         ("missing", spoil(&|m| drop(m.remove(&layer_name)))),
         ("missing", spoil(&|m| drop(m.remove(&config_name)))),
@@ -52,13 +52,13 @@ async fn what_is_broken_is_named_and_leaves_nothing_behind() {
                 m.insert(config_name.clone(), config.replace("sh", "id").into_bytes());
             }),
         ),
-        ("cannot be understood", spoil(&|m| drop(m.insert("manifest.json".into(), b"{".to_vec())))),
-        ("`c` is named too often", again),
-        ("climbs out", layered(&[file("a/../../etc/passwd", b"x")])),
-        ("climbs out", layered(&[link("a", "../../etc/passwd")])),
-        ("not there", layered(&[link("a", "b")])),
-        ("zstd data is wrong", b"\x28\xb5\x2f\xfd rest".to_vec()),
-        ("xz data is wrong", b"\xfd7zXZ\0 rest".to_vec()),
+        ("cannot be parsed", spoil(&|m| drop(m.insert("manifest.json".into(), b"{".to_vec())))),
+        ("`c` is referenced too many times", again),
+        ("escapes the image root", layered(&[file("a/../../etc/passwd", b"x")])),
+        ("escapes the image root", layered(&[link("a", "../../etc/passwd")])),
+        ("does not exist", layered(&[link("a", "b")])),
+        ("invalid zstd data", b"\x28\xb5\x2f\xfd rest".to_vec()),
+        ("invalid xz data", b"\xfd7zXZ\0 rest".to_vec()),
     ];
     let store = store();
     for (expected, archive) in cases {

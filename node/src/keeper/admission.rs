@@ -36,7 +36,7 @@ pub async fn admit(settings: &VmSettings) -> Result<Admission, LaunchError> {
     let owned = settings.clone();
     let looked = tokio::task::spawn_blocking(move || look(&owned)).await;
     let looked = looked.unwrap_or_else(|error| Err(io::Error::other(error)));
-    looked.map_err(LaunchError::io("look for fences of", &settings.run_directory))?
+    looked.map_err(LaunchError::io("check for fences of", &settings.run_directory))?
 }
 
 /// Whether somebody holds an [`Admission`].
@@ -57,8 +57,8 @@ fn look(settings: &VmSettings) -> io::Result<Result<Admission, LaunchError>> {
         let fence = fences.iter().find(|fence| fence.runs.iter().any(|run| RunId::of(run) == id));
         if let Some(fence) = fence {
             let (container, epoch, fence) = (id.container, id.epoch, fence.number);
-            tracing::warn!(%container, %epoch, %fence, "a fenced run is not started");
-            let last_words = format!("this run is fenced on this host, by fence {fence}");
+            tracing::warn!(%container, %epoch, %fence, "refusing to start a fenced run");
+            let last_words = format!("this run is fenced on this host (fence {fence})");
             return Ok(Err(LaunchError::NotStarted { last_words }));
         }
     }

@@ -38,7 +38,8 @@ pub fn mirror_ends(run_directory: &Path, serial: &str, with_copy: bool) {
     let (copy, disk) = links(run_directory, serial);
     let said = if with_copy { fs::rename(&copy, disk) } else { fs::remove_file(&copy) };
     if let Err(error) = found(said) {
-        tracing::warn!(link = %copy.display(), %error, "the keeper is not told where a volume is");
+        tracing::warn!(link = %copy.display(), %error,
+            "cannot record a volume's location for the keeper");
     }
 }
 

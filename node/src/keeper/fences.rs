@@ -52,7 +52,7 @@ pub fn write(directory: &Path, fence: &Fence) -> io::Result<()> {
     if fence.runs.iter().all(|run| is_there(run.container, run.epoch)) {
         return Ok(());
     }
-    Err(io::Error::other(format!("{} names other runs", path.display())))
+    Err(io::Error::other(format!("{} already exists and lists other runs", path.display())))
 }
 
 /// All in a directory; [`ErrorKind::NotFound`] if there is no such directory.

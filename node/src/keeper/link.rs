@@ -47,7 +47,8 @@ pub async fn attend(attendant: Attendant) {
         attendant.hold_for_strong(false);
         attendant.hold_for_late(BTreeMap::new());
         if missed.as_ref() != Some(&error) {
-            tracing::warn!(error, "no keeper; this host's leases are not renewed");
+            tracing::warn!(error,
+                "cannot connect to the keeper; this host's leases are not being renewed");
             missed = Some(error);
         }
     }
@@ -70,7 +71,7 @@ impl Attendant {
             };
             // Not before it answers: one of an earlier release says hello, and then hangs up.
             if self.metrics.keeper_connected.get() == 0 {
-                tracing::info!("keeper is there");
+                tracing::info!("connected to the keeper");
                 self.metrics.keeper_connected.set(1);
                 *missed = None;
             }
@@ -119,7 +120,7 @@ impl Attendant {
             let is_news = asked.insert(id);
             if is_news {
                 let grace_seconds = stop.grace_seconds;
-                tracing::warn!(%container, %epoch, grace_seconds, "a fenced run is stopped");
+                tracing::warn!(%container, %epoch, grace_seconds, "stopping a fenced run");
             }
             // The last second is for its guest to put the disks to rest.
             match stop.grace_seconds.checked_sub(1) {

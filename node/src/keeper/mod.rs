@@ -70,18 +70,19 @@ pub enum KeeperError {
     Options(#[from] OptionsError),
     #[error(transparent)]
     Control(#[from] ControlError),
-    #[error("cannot read the id of this boot")]
+    #[error("cannot read the boot id")]
     BootId(#[source] io::Error),
     #[error("cannot start a thread")]
     Thread(#[source] io::Error),
-    #[error("cannot open the watchdog {}; another process may have it", path.display())]
+    #[error(
+        "cannot open the watchdog {}; check whether another process has it open", path.display())]
     Watchdog {
         path: PathBuf,
         #[source]
         source: io::Error,
     },
     #[error(
-        "watchdog {} cannot be disarmed, so ending the keeper would reset the host; load its \
+        "watchdog {} cannot be disarmed, so stopping the keeper would reset the host; load its \
          driver with nowayout=0",
         .0.display()
     )]
@@ -109,7 +110,7 @@ pub async fn run(options: Options, shutdown: impl Future<Output = ()>) -> Result
     clock.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
     tokio::pin!(shutdown);
     let (host, datastores) = (options.host_id, options.datastores.len());
-    tracing::info!(%host, datastores, watchdog = ?options.watchdog, "keeper runs");
+    tracing::info!(%host, datastores, watchdog = ?options.watchdog, "keeper started");
     while !shell.turn(since_boot_ms()) {
         tokio::select! {
             () = &mut shutdown, if !shell.leaves => {
@@ -127,7 +128,8 @@ pub async fn run(options: Options, shutdown: impl Future<Output = ()>) -> Result
         // It says itself what goes wrong.
         let _ = tokio::task::spawn_blocking(move || watchdog.disarm()).await;
     }
-    tracing::info!("keeper ends; leases that runs depend on are withdrawn, the others run out");
+    tracing::info!(
+        "keeper stopped; leases that runs depend on are withdrawn, the others will expire");
     Ok(())
 }
 
@@ -150,7 +152,8 @@ impl Shell {
     fn start(options: &Options, events: &mpsc::Sender<Event>) -> Result<Shell, KeeperError> {
         let boot = crate::facts::boot_id().map_err(KeeperError::BootId)?;
         let kept = LEASE_SECONDS.load(&options.run_directory).unwrap_or_else(|error| {
-            tracing::warn!(%error, "leases last as configured until the node says otherwise");
+            tracing::warn!(%error, "cannot read the saved lease duration; using the configured one \
+                until the node sends it");
             None
         });
         let policy = Policy {
@@ -189,7 +192,7 @@ impl Shell {
             Event::Heard(Word { standing, lease_seconds }) => {
                 self.keeper.hear(standing, lease_seconds.map(millis), now);
                 if lease_seconds.is_some() && *self.lease_seconds.borrow() != lease_seconds {
-                    tracing::info!(lease_seconds, "the cell says how long leases last");
+                    tracing::info!(lease_seconds, "using the cell's lease duration");
                     self.lease_seconds.send_replace(lease_seconds);
                 }
             }
@@ -234,24 +237,26 @@ impl Shell {
             for (RunId { container, epoch }, step, (is_news, outcome)) in taken {
                 match (outcome, step) {
                     (Err(error), _) if is_news || step == Step::Thaw => {
-                        tracing::error!(%container, %epoch, ?step, %error, "a run does not obey");
+                        tracing::error!(%container, %epoch, ?step, %error,
+                            "cannot freeze, thaw or kill a run");
                     }
                     _ if !is_news => {}
                     (_, Step::Freeze) => {
                         status.freezes += 1;
-                        tracing::error!(%container, %epoch, "run is frozen: its lease is ending");
+                        tracing::error!(%container, %epoch,
+                            "froze a run because its lease is about to expire");
                     }
-                    (_, Step::Thaw) => tracing::warn!(%container, %epoch, "run is thawed"),
+                    (_, Step::Thaw) => tracing::warn!(%container, %epoch, "thawed a run"),
                     (_, Step::Kill) => {
                         status.kills += 1;
-                        tracing::error!(%container, %epoch, "run is killed: it is fenced, or nobody \
-                            would thaw it");
+                        tracing::error!(%container, %epoch,
+                            "killed a run that is fenced, or frozen while the keeper shuts down");
                     }
                 }
             }
             for fence in &decision.obeyed {
                 status.obeyed += 1;
-                tracing::warn!(%fence, "fence is obeyed");
+                tracing::warn!(%fence, "fence applied");
             }
             let runs = surveyed.survey.runs.iter();
             status.frozen = runs.filter(|run| run.activity == Activity::Frozen).count() as u64;
@@ -264,19 +269,19 @@ impl Shell {
 fn log(turn: Turn) {
     match turn {
         Turn::Lease { datastore, state: LeaseState::Starting } => {
-            tracing::debug!(datastore, "lease is taken up");
+            tracing::debug!(datastore, "acquiring the lease");
         }
         Turn::Lease { datastore, state: LeaseState::Kept } => {
-            tracing::info!(datastore, "lease is kept");
+            tracing::info!(datastore, "lease is held");
         }
         Turn::Lease { datastore, state: LeaseState::Slow } => {
-            tracing::warn!(datastore, "lease is renewed too slowly");
+            tracing::warn!(datastore, "lease renewal is slow");
         }
         Turn::Lease { datastore, state: LeaseState::Gone } => {
-            tracing::error!(datastore, "lease is gone");
+            tracing::error!(datastore, "lease is lost");
         }
-        Turn::Node(NodeState::Alive) => tracing::info!("node lives"),
-        Turn::Node(NodeState::Silent) => tracing::warn!("node is silent"),
+        Turn::Node(NodeState::Alive) => tracing::info!("node is responsive"),
+        Turn::Node(NodeState::Silent) => tracing::warn!("node is unresponsive"),
     }
 }
 

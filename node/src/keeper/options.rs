@@ -59,13 +59,14 @@ impl Options {
             }
             Err(OptionsError::Refused { option, value: value.to_string(), rule })
         };
-        between("timers.slow_after", timers.slow_after, 2, "it is 2 to 3,600")?;
-        let rule = "it is more than slow_after, up to 3,600";
+        between("timers.slow_after", timers.slow_after, 2, "must be 2 to 3,600")?;
+        let rule = "must be greater than slow_after and at most 3,600";
         between("timers.gone_after", timers.gone_after, timers.slow_after + 1, rule)?;
         if let Some(watchdog) = &self.watchdog {
             absolute("watchdog", watchdog)?;
-            between("timers.gone_after", timers.gone_after, 5, "it is at least 5 with a watchdog")?;
+            between("timers.gone_after", timers.gone_after, 5,
+                "must be at least 5 with a watchdog")?;
         }
-        between("timers.node_silent_after", timers.node_silent_after, 2, "it is 2 to 3,600")
+        between("timers.node_silent_after", timers.node_silent_after, 2, "must be 2 to 3,600")
     }
 }

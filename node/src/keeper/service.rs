@@ -78,7 +78,7 @@ pub(super) async fn serve(
         let stream = match listener.accept().await {
             Ok((stream, _)) => stream,
             Err(error) => {
-                tracing::warn!(%error, "keeper cannot take a connection");
+                tracing::warn!(%error, "keeper cannot accept a connection");
                 tokio::time::sleep(ACCEPT_RETRY).await;
                 continue;
             }
@@ -87,7 +87,7 @@ pub(super) async fn serve(
         actix_rt::spawn(async move {
             let _slot = slot;
             if let Err(error) = answer(stream, events, status).await {
-                tracing::warn!(error = with_causes(&error), "link of a node broke");
+                tracing::warn!(error = with_causes(&error), "connection to the node failed");
             }
         });
     }

@@ -56,7 +56,7 @@ pub(super) fn start(options: &Options, events: mpsc::Sender<Event>) -> Result<()
                     let _ = events.blocking_send(Event::Surveyed(surveyed));
                 }
                 Err(error) if logged.replace(error.kind()) == Some(error.kind()) => {}
-                Err(error) => tracing::error!(%error, "cannot find out what runs on this host"),
+                Err(error) => tracing::error!(%error, "cannot list the runs on this host"),
             }
             std::thread::park_timeout(PERIOD);
         }
@@ -129,12 +129,13 @@ impl Surveyor {
     fn read(&self, id: RunId, directory: &Path, version: (u64, i64, i64)) -> Known {
         let RunId { container, epoch } = id;
         let settings = vm::read_settings(directory).unwrap_or_else(|error| {
-            tracing::error!(%container, %epoch, %error, "a run is taken for exactly-one");
+            tracing::error!(%container, %epoch, %error,
+                "cannot read a run's settings; treating it as exactly-one");
             None
         });
         if settings.as_ref().is_some_and(|settings| self.positions(settings, directory).is_none()) {
-            tracing::error!(%container, %epoch, "a run has a disk on none of the keeper's \
-                datastores; give the keeper the same as the node");
+            tracing::error!(%container, %epoch, "a run has a disk outside the keeper's datastores; \
+                configure the keeper with the same datastores as the node");
         }
         let settings = settings.map(|settings| {
             let promise = Care::of(&settings.order.spec).promise;

@@ -49,7 +49,7 @@ impl Watchdog {
         let is_short = set_timeout(&device, SECONDS_SHORT).is_ok_and(|set| set <= SECONDS_SHORT);
         let is_strong = is_short && resets_in_time(&attribute(path, "identity"));
         if !is_strong {
-            tracing::warn!(device = %path.display(), "the watchdog does not promise a reset \
+            tracing::warn!(device = %path.display(), "the watchdog does not guarantee a reset \
                 within {SECONDS_SHORT} s; fences are weak");
         }
         let (orders, given) = sync_channel(4);
@@ -65,7 +65,7 @@ impl Watchdog {
     /// Blocks for as long as the device does.
     pub fn disarm(self) {
         if self.orders.send(Order::Disarm).is_err() || self.thread.join().is_err() {
-            tracing::error!("the watchdog is not disarmed");
+            tracing::error!("cannot disarm the watchdog");
         }
     }
 }
@@ -75,7 +75,7 @@ fn attend(mut device: &File, is_strong: bool, orders: &Receiver<Order>) {
     while let Ok(order) = orders.recv() {
         let Order::ResetAt(at) = order else {
             if let Err(error) = device.write_all(b"V") {
-                tracing::error!(%error, "the watchdog is not disarmed");
+                tracing::error!(%error, "cannot disarm the watchdog");
             }
             return;
         };
@@ -91,7 +91,8 @@ fn attend(mut device: &File, is_strong: bool, orders: &Receiver<Order>) {
             Some(seconds) => (fed, runs_out, starves) = (now, now + seconds * 1000, false),
             None if std::mem::replace(&mut starves, true) => {}
             None => {
-                tracing::warn!("the watchdog is not fed; it resets the host unless that changes")
+                tracing::warn!(
+                    "not feeding the watchdog; it will reset the host unless feeding resumes")
             }
         }
     }

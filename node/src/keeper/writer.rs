@@ -61,8 +61,8 @@ pub(super) fn start(
                 let datastore = &writer.options.name;
                 // A new one is marked by the node in a moment; else the lease is soon called gone.
                 match writer.datastore {
-                    None => tracing::info!(datastore, trouble, "datastore is waited for"),
-                    Some(_) => tracing::error!(datastore, trouble, "lease was not renewed"),
+                    None => tracing::info!(datastore, trouble, "waiting for the datastore"),
+                    Some(_) => tracing::error!(datastore, trouble, "cannot renew the lease"),
                 }
             }
             writer.trouble = trouble;
@@ -82,17 +82,19 @@ impl Writer {
         if !renewal.spent.is_empty()
             && let Err(error) = fences::delete(&directory, &renewal.spent)
         {
-            tracing::debug!(datastore = datastore.name, %error, "old fences stay");
+            tracing::debug!(datastore = datastore.name, %error, "cannot delete old fences");
         }
         // Other hosts notice that it is missing; the lease is worth as much without it.
         if let Err(error) = self.lock.hold(&datastore, self.host) {
-            tracing::debug!(datastore = datastore.name, %error, "no lock is held for others to test");
+            tracing::debug!(datastore = datastore.name, %error,
+                "cannot take the lock that other hosts probe");
         }
         self.write(&datastore.lease(self.host), renewal).map_err(|error| error.to_string())?;
         let fences = look(&directory).map_err(|error| error.to_string())?;
         if self.find()?.id != datastore.id {
             return Err(
-                "it is another datastore than before; restart the keeper if it is meant to be"
+                "the path holds a different datastore than before; restart the keeper if that is \
+                 intended"
                     .to_owned(),
             );
         }
@@ -116,7 +118,8 @@ impl Writer {
         let was_full = std::mem::replace(&mut self.is_full, written.as_ref().is_err_and(is_full));
         if self.is_full && !was_full {
             let datastore = &self.options.name;
-            tracing::warn!(datastore, "no space for the lease; it is withdrawn until there is");
+            tracing::warn!(datastore,
+                "datastore is full; the lease is withdrawn until there is space");
         }
         if self.is_full { lease::withdraw(path) } else { written }
     }
@@ -134,7 +137,7 @@ impl Writer {
         }
         match fences::copy(&self.copies, fences) {
             Ok(()) => self.copied = Some(fences.to_vec()),
-            Err(error) => tracing::error!(datastore, %error, "fences cannot be shown to the node"),
+            Err(error) => tracing::error!(datastore, %error, "cannot copy fences for the node"),
         }
     }
 }

@@ -24,7 +24,7 @@ impl Options {
         word("host_name", &self.host_name)?;
         word("cluster", &self.cluster)?;
         if self.schedulers.is_empty() {
-            return refuse("schedulers", "{}", "at least one replica is named");
+            return refuse("schedulers", "{}", "must list at least one replica");
         }
         for (option, path) in [
             ("run_directory", &self.run_directory),
@@ -34,7 +34,7 @@ impl Options {
             absolute(option, path)?;
         }
         if let Some(url) = self.api.iter().find(|url| !url.starts_with("https://")) {
-            return refuse("api", url, "each has the form `https://host:port`");
+            return refuse("api", url, "must have the form `https://host:port`");
         }
         self.check_datastores()?;
         self.check_backup_stores()?;
@@ -42,14 +42,14 @@ impl Options {
         self.check_supply()?;
         if !is_group_path(&self.cgroup_parent) {
             let value = self.cgroup_parent.display().to_string();
-            return refuse("cgroup_parent", &value, "it is an absolute path without `..`");
+            return refuse("cgroup_parent", &value, "must be an absolute path without `..`");
         }
         if let Some(advertised) = &self.stream_advertise {
             if !has_port(advertised) {
-                return refuse("stream_advertise", advertised, "it has the form `address:port`");
+                return refuse("stream_advertise", advertised, "must have the form `address:port`");
             }
         } else if self.stream_listen.ip().is_unspecified() {
-            let rule = "`stream_advertise` is set when this listens on every address";
+            let rule = "listening on all addresses requires `stream_advertise`";
             return refuse("stream_listen", &self.stream_listen.to_string(), rule);
         }
         self.check_clones()?;
@@ -58,7 +58,7 @@ impl Options {
             return refuse(option, value, rule);
         }
         if let Some(server) = self.syslog.wrong() {
-            let rule = "each is `unix:///PATH`, `udp://HOST:PORT` or `tcp://HOST:PORT`";
+            let rule = "must be `unix:///PATH`, `udp://HOST:PORT` or `tcp://HOST:PORT`";
             return refuse("syslog.servers", server, rule);
         }
         let closed = self.checked_closed()?;
@@ -69,13 +69,13 @@ impl Options {
     fn checked_domain(&self) -> Result<Vec<(String, String)>, OptionsError> {
         if self.domain.len() > DOMAIN_LEVELS_MAX {
             let count = self.domain.len().to_string();
-            return refuse("domain", &count, "it has at most 8 levels");
+            return refuse("domain", &count, "must have at most 8 levels");
         }
         let mut levels = Vec::with_capacity(self.domain.len());
         let mut seen = BTreeSet::new();
         for step in &self.domain {
             let Some((level, name)) = step.split_once('=') else {
-                return refuse("domain", step, "each level has the form `level=name`");
+                return refuse("domain", step, "each level must have the form `level=name`");
             };
             word("domain", level)?;
             word("domain", name)?;
@@ -91,7 +91,7 @@ impl Options {
     fn checked_closed(&self) -> Result<Closed, OptionsError> {
         if self.closed.len() > CLOSED_MAX {
             let count = self.closed.len().to_string();
-            return refuse("closed", &count, "it has at most 1,000 entries");
+            return refuse("closed", &count, "must have at most 1,000 entries");
         }
         let mut closed = Closed::default();
         for text in &self.closed {
@@ -100,8 +100,8 @@ impl Options {
             } else if let Ok(subnet) = text.parse() {
                 closed.subnets.insert(subnet);
             } else {
-                let rule = "each is an address, or an IPv4 subnet with a prefix from 8 to 30 and \
-                            no bits behind it";
+                let rule = "must be an address, or an IPv4 subnet with a prefix from 8 to 30 and \
+                    no host bits set";
                 return refuse("closed", text, rule);
             }
         }
@@ -116,7 +116,7 @@ impl Options {
             ("labels", self.labels.len()),
         ] {
             if count > NAMES_MAX {
-                return refuse(option, &count.to_string(), "it has at most 64 entries");
+                return refuse(option, &count.to_string(), "must have at most 64 entries");
             }
         }
         let mut networks = BTreeSet::new();
@@ -130,7 +130,7 @@ impl Options {
         for (name, count) in &self.resources {
             word("resources", name)?;
             if !(1..=RESOURCE_COUNT_MAX).contains(count) {
-                return refuse("resources", &count.to_string(), "a count is 1 to 1,000,000");
+                return refuse("resources", &count.to_string(), "a count must be 1 to 1,000,000");
             }
         }
         labels("labels", &self.labels)?;
@@ -140,10 +140,10 @@ impl Options {
     fn check_clones(&self) -> Result<(), OptionsError> {
         let CloneOptions { idle, most, templates_directory, enabled: _ } = &self.clones;
         if *most > SPARES_MAX {
-            return refuse("clones.most", &most.to_string(), "it is 0 to 1,000");
+            return refuse("clones.most", &most.to_string(), "must be 0 to 1,000");
         }
         if idle > most {
-            return refuse("clones.idle", &idle.to_string(), "it is at most `clones.most`");
+            return refuse("clones.idle", &idle.to_string(), "must be at most `clones.most`");
         }
         templates_directory
             .as_deref()
@@ -153,11 +153,12 @@ impl Options {
     fn check_numa(&self) -> Result<(), OptionsError> {
         let numa = &self.capacity.numa;
         if !numa.is_empty() && self.hypervisor != HypervisorKind::Simulated {
-            let rule = "it is for `hypervisor = \"simulated\"`, a real one binds to the machine's";
+            let rule = "allowed only with `hypervisor = \"simulated\"`, because QEMU uses the \
+                host's NUMA nodes";
             return refuse("capacity.numa", &format!("{} nodes", numa.len()), rule);
         }
         if numa.len() > NumaNodes::MAX {
-            return refuse("capacity.numa", &numa.len().to_string(), "it has at most 16 nodes");
+            return refuse("capacity.numa", &numa.len().to_string(), "must have at most 16 nodes");
         }
         let mut ids = BTreeSet::new();
         for node in numa {
@@ -167,11 +168,11 @@ impl Options {
             }
             if !(1..=4_096_000).contains(&node.cpu_milli) {
                 let value = node.cpu_milli.to_string();
-                return refuse("capacity.numa.cpu_milli", &value, "it is 1 to 4,096,000");
+                return refuse("capacity.numa.cpu_milli", &value, "must be 1 to 4,096,000");
             }
             if !(1..=1 << 30).contains(&node.memory_mib) {
                 let value = node.memory_mib.to_string();
-                return refuse("capacity.numa.memory_mib", &value, "it is 1 to 1,073,741,824");
+                return refuse("capacity.numa.memory_mib", &value, "must be 1 to 1,073,741,824");
             }
         }
         Ok(())
@@ -221,11 +222,11 @@ impl Options {
                 refuse(option, &value.to_string(), rule)
             }
         };
-        between("limits.streams", limits.streams as u64, 1, 65_536, "it is 1 to 65,536")?;
-        between("limits.image_loads", limits.image_loads as u64, 1, 64, "it is 1 to 64")?;
-        between("limits.archive_mib", limits.archive_mib, 1, 1 << 24, "it is 1 to 16,777,216")?;
-        between("limits.log_mib", limits.log_mib, 1, 1 << 24, "it is 1 to 16,777,216")?;
-        let (grace, rule) = (limits.image_grace_seconds, "it is 60 to 31,536,000");
+        between("limits.streams", limits.streams as u64, 1, 65_536, "must be 1 to 65,536")?;
+        between("limits.image_loads", limits.image_loads as u64, 1, 64, "must be 1 to 64")?;
+        between("limits.archive_mib", limits.archive_mib, 1, 1 << 24, "must be 1 to 16,777,216")?;
+        between("limits.log_mib", limits.log_mib, 1, 1 << 24, "must be 1 to 16,777,216")?;
+        let (grace, rule) = (limits.image_grace_seconds, "must be 60 to 31,536,000");
         between("limits.image_grace_seconds", grace, 60, 31_536_000, rule)?;
         for (option, seconds) in [
             ("deadlines.boot_seconds", self.deadlines.boot_seconds),
@@ -233,15 +234,15 @@ impl Options {
             ("deadlines.end_seconds", self.deadlines.end_seconds),
             ("deadlines.silence_seconds", self.deadlines.silence_seconds),
         ] {
-            between(option, seconds, 1, 3600, "it is 1 to 3,600")?;
+            between(option, seconds, 1, 3600, "must be 1 to 3,600")?;
         }
         if let Some(cpu) = self.capacity.cpu_milli {
-            let rule = "it is 1 to 4,096,000 and above the reserve";
+            let rule = "must be 1 to 4,096,000 and above the reserve";
             let low = self.reserve.cpu_milli.saturating_add(1);
             between("capacity.cpu_milli", cpu, low, 4_096_000, rule)?;
         }
         if let Some(memory) = self.capacity.memory_mib {
-            let rule = "it is 1 to 1,073,741,824 and above the reserve";
+            let rule = "must be 1 to 1,073,741,824 and above the reserve";
             let low = self.reserve.memory_mib.saturating_add(1);
             between("capacity.memory_mib", memory, low, 1 << 30, rule)?;
         }
@@ -261,7 +262,8 @@ pub(crate) fn word(option: &'static str, text: &str) -> Result<(), OptionsError>
         return Ok(());
     }
     let rule =
-        "it is 1 to 63 letters, digits, dots, dashes and underscores, a letter or digit first";
+        "must be 1 to 63 letters, digits, dots, dashes and underscores, starting with a letter or \
+         digit";
     refuse(option, text, rule)
 }
 
@@ -270,7 +272,7 @@ fn labels(option: &'static str, labels: &BTreeMap<String, String>) -> Result<(),
     for (name, value) in labels {
         word(option, name)?;
         if value.len() > LABEL_VALUE_MAX || value.chars().any(char::is_control) {
-            return refuse(option, value, "a value has at most 255 printable characters");
+            return refuse(option, value, "a value must have at most 255 printable characters");
         }
     }
     Ok(())
@@ -286,7 +288,7 @@ pub(crate) fn absolute(option: &'static str, path: &Path) -> Result<(), OptionsE
     if path.is_absolute() {
         return Ok(());
     }
-    refuse(option, &path.display().to_string(), "the path is absolute")
+    refuse(option, &path.display().to_string(), "must be an absolute path")
 }
 
 fn has_port(address: &str) -> bool {

@@ -327,9 +327,9 @@ impl Default for Limits {
 /// An option that cannot be honoured.
 #[derive(Debug, thiserror::Error)]
 pub enum OptionsError {
-    #[error("option `{option}`: {rule}, `{value}` is not")]
+    #[error("option `{option}`: invalid value `{value}`: {rule}")]
     Refused { option: &'static str, value: String, rule: &'static str },
-    #[error("option `{option}`: {what} `{value}` stands there twice")]
+    #[error("option `{option}`: duplicate {what} `{value}`")]
     Twice { option: &'static str, what: &'static str, value: String },
 }
 

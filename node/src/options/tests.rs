@@ -62,7 +62,7 @@ fn an_option_that_cannot_be_honoured_is_named() {
     }
     assert!(refused(|o| o.stream_advertise = Some("host".into())).contains("advertise"));
     assert!(refused(|o| o.stream_listen = "0.0.0.0:1".parse().unwrap()).contains("listen"));
-    assert!(refused(|o| o.datastores.push(o.datastores[0].clone())).contains("twice"));
+    assert!(refused(|o| o.datastores.push(o.datastores[0].clone())).contains("duplicate"));
     assert!(refused(|o| o.capacity.memory_mib = Some(100)).contains("capacity.memory_mib"));
 }
 

@@ -49,7 +49,7 @@ pub enum OutputError {
     Io { path: PathBuf, source: std::io::Error },
     #[error("{}: {source}", path.display())]
     Damaged { path: PathBuf, source: RecordError },
-    #[error("output was not read in time, and a part of it is gone from {}", .0.display())]
+    #[error("output was not read in time, and part of it was trimmed from {}", .0.display())]
     Missed(PathBuf),
 }
 

@@ -47,8 +47,8 @@ pub struct SyslogOptions {
 /// A server that is not every tenant's to choose.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "output cannot go to the syslog server {0}, which is the host's own or next to it; choose another, or \
-     name it in the node's option `syslog.servers`"
+    "syslog server {0} is on the host itself or at a link-local address; choose another server, or \
+     add it to the node's option `syslog.servers`"
 )]
 pub struct NearServer(String);
 
@@ -109,7 +109,7 @@ pub async fn forward(
     let mut reader = match Reader::open_at(&directory, epoch, known, &readers).await {
         Ok(reader) => reader,
         Err(error) => {
-            tracing::error!(%error, "output does not go to syslog");
+            tracing::error!(%error, "cannot open the log to forward it to syslog");
             return;
         }
     };
@@ -126,7 +126,7 @@ pub async fn forward(
             None => break,
             Some(Ok(piece)) => piece,
             Some(Err(error)) => {
-                tracing::error!(%error, "output does not go to syslog any more");
+                tracing::error!(%error, "cannot read the log; stopped forwarding to syslog");
                 return;
             }
         };
@@ -167,7 +167,7 @@ impl Sent {
         match opened.await {
             Ok((file, known)) => (Sent(Some(file)), known),
             Err(error) => {
-                tracing::warn!(%error, "it is not kept how far output went to syslog");
+                tracing::warn!(%error, "cannot open the syslog offset file");
                 (Sent(None), 0)
             }
         }
@@ -178,7 +178,7 @@ impl Sent {
         // As long as before, whatever the number.
         let text = format!("{offset:020}\n");
         if let Err(error) = blocking(move || file.write_all_at(text.as_bytes(), 0)).await {
-            tracing::trace!(%error, "it is not kept how far output went to syslog");
+            tracing::trace!(%error, "cannot save the syslog offset");
         }
     }
 }
@@ -284,14 +284,15 @@ impl Link {
             self.connection = None;
             let server = &self.to.server;
             if !std::mem::replace(&mut told, true) {
-                tracing::warn!(?server, %error, "a syslog server is not reached; output waits");
+                tracing::warn!(?server, %error, "syslog server is unreachable; will retry");
             }
             let log = self.log.clone();
             if matches!(blocking(move || log.try_exists()).await, Ok(false)) {
                 self.tries = self.tries.saturating_sub(1);
             }
             if self.tries == 0 {
-                tracing::warn!(?server, "output of a removed container did not go to syslog");
+                tracing::warn!(?server,
+                    "gave up forwarding a removed container's output to syslog");
                 return false;
             }
             tokio::time::sleep(RETRY).await;

@@ -96,7 +96,7 @@ impl Session {
         }
         let location = response.headers().get(LOCATION).and_then(|value| value.to_str().ok());
         let url = location.and_then(|location| response.url().join(location).ok());
-        let url = url.ok_or_else(|| RegistryError::Answer("it says nowhere to send to".into()))?;
+        let url = url.ok_or_else(|| RegistryError::Answer("no upload location".into()))?;
         self.check_upload(response.url(), &url).await?;
         Ok(Begun::Upload(url))
     }

@@ -13,9 +13,9 @@ const REFUSAL_MAX: usize = 64 << 10;
 
 #[derive(Debug, thiserror::Error)]
 pub enum RegistryError {
-    #[error("the HTTP client cannot be set up: check `registries.proxy`")]
+    #[error("cannot set up the HTTP client; check `registries.proxy`")]
     Setup(#[source] reqwest::Error),
-    #[error("TLS cannot be set up")]
+    #[error("cannot set up TLS")]
     Tls(#[source] rustls::Error),
     #[error("certificate {} cannot be used: {reason}", path.display())]
     Certificate { path: PathBuf, reason: String },
@@ -34,7 +34,7 @@ pub enum RegistryError {
     NoCredentials,
     #[error("{what} does not have the digest {expected}")]
     Digest { what: String, expected: String },
-    #[error("the registry answered what cannot be understood: {0}")]
+    #[error("invalid response from the registry: {0}")]
     Answer(String),
     #[error("no matching manifest for {0} in the manifest list entries")]
     NoPlatform(&'static str),

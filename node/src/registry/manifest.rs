@@ -74,7 +74,8 @@ impl Document {
         match (self.config, self.layers) {
             (Some(config), Some(layers)) => Ok(Manifest { digest, config, layers }),
             (None, _) | (_, None) => {
-                Err(RegistryError::Answer(format!("its manifest of {wanted} is of no image")))
+                Err(RegistryError::Answer(format!(
+                    "the manifest of {wanted} does not describe an image")))
             }
         }
     }
@@ -96,7 +97,7 @@ impl Fetched {
             return Err(RegistryError::Digest { what, expected });
         }
         let document: Document = serde_json::from_slice(body)
-            .map_err(|error| RegistryError::Answer(format!("its manifest of {wanted}: {error}")))?;
+            .map_err(|error| RegistryError::Answer(format!("manifest of {wanted}: {error}")))?;
         let stated = &document.media_type;
         let media_type = if stated.is_empty() { said } else { stated.clone() };
         Ok(Fetched { digest, size: body.len() as u64, media_type, document })
@@ -177,7 +178,7 @@ pub async fn distribution(session: &Session, wanted: &str) -> Result<Distributio
 /// `config` is the config document of an image.
 fn platform_of(config: &[u8]) -> Result<PlatformOf, RegistryError> {
     serde_json::from_slice(config)
-        .map_err(|error| RegistryError::Answer(format!("the image's config: {error}")))
+        .map_err(|error| RegistryError::Answer(format!("image config: {error}")))
 }
 
 /// A manifest as Docker Engine writes it, so that the same image has the same digest.

@@ -47,17 +47,18 @@ impl RegistryOptions {
             network && parse_network(entry).is_none() || !network && !is_host(entry)
         });
         if let Some(entry) = insecure {
-            let rule = "each is `host`, `host:port` or a network like `10.0.0.0/8`";
+            let rule = "must be `host`, `host:port` or a network such as `10.0.0.0/8`";
             return Some(("registries.insecure", entry, rule));
         }
         let is_url = |url: &&String| !url.starts_with("https://") && !url.starts_with("http://");
         if let Some(url) = self.mirrors.iter().find(is_url) {
-            return Some(("registries.mirrors", url, "each begins with `https://` or `http://`"));
+            return Some(("registries.mirrors", url, "must start with `https://` or `http://`"));
         }
         self.proxy
             .as_ref()
             .filter(is_url)
-            .map(|url| ("registries.proxy", url.as_str(), "it begins with `http://` or `https://`"))
+            .map(|url| ("registries.proxy", url.as_str(),
+                "must start with `http://` or `https://`"))
     }
 
     pub fn is_mirror(&self, host: &str) -> bool {

@@ -35,7 +35,7 @@ pub fn check(
     }
     let refuse = |reason: &str| {
         let origin = to.origin().ascii_serialization();
-        Err(RegistryError::Astray(format!("the registry leads to {origin}, {reason}")))
+        Err(RegistryError::Astray(format!("the registry points to {origin}, {reason}")))
     };
     let (Some((host, port)), Some((from_host, from_port))) = (authority(to), authority(from))
     else {
@@ -49,7 +49,7 @@ pub fn check(
             return refuse("which is this host or a link-local address");
         }
         if !options.is_insecure(&format!("{from_host}:{from_port}")) {
-            return refuse("which is this host; only an insecure registry may lead there");
+            return refuse("which is this host; only an insecure registry may point there");
         }
         // A tenant causes the same request by naming the target as the registry.
         let is_pull = access == Access::Download && is_near(from_host) && is_near(host);
@@ -134,10 +134,11 @@ impl Lookup {
         let found = tokio::net::lookup_host((name, 0)).await?;
         let found: Vec<SocketAddr> = found.filter(|found| self.allows(name, found.ip())).collect();
         if found.is_empty() {
-            let outside = if self.confined.is_some() { ", or in no insecure network" } else { "" };
+            let outside = if self.confined.is_some() {
+                ", or outside every insecure network" } else { "" };
             let reason = format!(
-                "{name} is this host or next to it{outside}; if it is a registry, name it in \
-                 `registries.insecure`"
+                "{name} resolves to this host or a link-local address{outside}; if it is a \
+                 registry, add it to `registries.insecure`"
             );
             return Err(reason.into());
         }

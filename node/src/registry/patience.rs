@@ -72,7 +72,7 @@ async fn within<T>(answer: impl Future<Output = reqwest::Result<T>>) -> Result<T
 }
 
 fn silent(patience: Duration) -> RegistryError {
-    RegistryError::Unreachable(format!("it has not moved for {} seconds", patience.as_secs()))
+    RegistryError::Unreachable(format!("no data transferred for {} seconds", patience.as_secs()))
 }
 
 #[cfg(test)]
@@ -96,6 +96,6 @@ mod tests {
             std::future::pending::<()>().await;
         };
         let refused = while_it_moves(stuck, &sending).await.unwrap_err();
-        assert_eq!(refused.to_string(), "it has not moved for 60 seconds");
+        assert_eq!(refused.to_string(), "no data transferred for 60 seconds");
     }
 }

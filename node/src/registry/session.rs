@@ -89,7 +89,7 @@ impl Session {
             pages += 1;
             // Pages may be empty, without an end.
             if tags.len().max(pages) > TAGS_MAX {
-                let reason = format!("it lists more than {TAGS_MAX} tags; name the one wanted");
+                let reason = format!("the repository has more than {TAGS_MAX} tags; specify a tag");
                 return Err(RegistryError::Answer(reason));
             }
         }
@@ -159,7 +159,8 @@ impl Session {
                 Err(error) => error,
             };
             let Some(delay) = retry::delay(&error, retries) else { return Err(error) };
-            tracing::info!(registry = self.repository.registry, %error, ?delay, "registry is busy");
+            tracing::info!(registry = self.repository.registry, %error, ?delay,
+                "registry is busy; retrying");
             tokio::time::sleep(delay).await;
             retries += 1;
         }
@@ -173,7 +174,7 @@ impl Session {
         sending: Option<&Sending>,
     ) -> Result<Response, RegistryError> {
         let first = self.chosen.load(Ordering::Relaxed);
-        let mut trouble = RegistryError::Answer("there is no way to it".into());
+        let mut trouble = RegistryError::Answer("no address to try".into());
         for (number, way) in self.ways.iter().enumerate().skip(first) {
             if number != first && !way.is_allowed().await {
                 continue;
@@ -260,7 +261,7 @@ fn tags_of(page: &[u8]) -> Result<Vec<String>, RegistryError> {
         tags: Option<Vec<String>>,
     }
     let page: Page = serde_json::from_slice(page)
-        .map_err(|error| RegistryError::Answer(format!("its list of tags: {error}")))?;
+        .map_err(|error| RegistryError::Answer(format!("tag list: {error}")))?;
     Ok(page.tags.unwrap_or_default())
 }
 
@@ -278,7 +279,7 @@ fn found_in(answer: &[u8]) -> Result<Vec<FoundRepository>, RegistryError> {
         is_official: Option<bool>,
     }
     let answer: Answer = serde_json::from_slice(answer)
-        .map_err(|error| RegistryError::Answer(format!("what it found: {error}")))?;
+        .map_err(|error| RegistryError::Answer(format!("search results: {error}")))?;
     let found = answer.results.unwrap_or_default().into_iter().map(|entry| FoundRepository {
         name: entry.name,
         description: entry.description.unwrap_or_default(),

@@ -61,7 +61,7 @@ fn wanted(
         return Ok(Wanted::Token(Box::new(request)));
     }
     if of("basic").is_none() {
-        return Err(RegistryError::Answer("it asks for no kind of credentials known here".into()));
+        return Err(RegistryError::Answer("unsupported authentication scheme".into()));
     }
     let named = applicant.credentials.filter(|credentials| !credentials.username.is_empty());
     let credentials = named.ok_or(RegistryError::NoCredentials)?;
@@ -75,7 +75,7 @@ fn wanted(
 /// A header that shows in no debug output.
 pub fn secret(text: String) -> Result<HeaderValue, RegistryError> {
     let mut value = HeaderValue::try_from(text)
-        .map_err(|_| RegistryError::Answer("its token is no text for a header".into()))?;
+        .map_err(|_| RegistryError::Answer("the token is not a valid header value".into()))?;
     value.set_sensitive(true);
     Ok(value)
 }
@@ -95,7 +95,7 @@ fn token_request(
     };
     let realm = parameter("realm");
     let realm = Url::parse(&realm).map_err(|_| {
-        RegistryError::Answer(format!("it gives out tokens at `{realm}`, which is no address"))
+        RegistryError::Answer(format!("the token realm `{realm}` is not a valid URL"))
     })?;
     let service = parameter("service");
     let scopes = applicant.scopes;
@@ -133,10 +133,10 @@ fn token_of(answer: &[u8]) -> Result<HeaderValue, RegistryError> {
         access_token: Option<String>,
     }
     let answer: Answer = serde_json::from_slice(answer)
-        .map_err(|error| RegistryError::Answer(format!("its token service: {error}")))?;
+        .map_err(|error| RegistryError::Answer(format!("token service: {error}")))?;
     let token = answer.token.filter(|token| !token.is_empty()).or(answer.access_token);
     let token =
-        token.ok_or_else(|| RegistryError::Answer("its token service gave no token".into()))?;
+        token.ok_or_else(|| RegistryError::Answer("the token service returned no token".into()))?;
     secret(format!("Bearer {token}"))
 }
 

@@ -175,12 +175,12 @@ fn client_certificate(
 ) -> Result<Arc<CertifiedKey>, RegistryError> {
     let chain = read_certificates(path)?;
     if chain.is_empty() {
-        return Err(unusable(path, "it holds no PEM certificate"));
+        return Err(unusable(path, "the file contains no PEM certificate"));
     }
     let key_path = path.with_extension("key");
     let key = PrivateKeyDer::from_pem_file(&key_path).map_err(|error| {
         let key = key_path.display();
-        let advice = "a `.cert` is a client certificate, an authority's name ends in `.crt`";
+        let advice = "a `.cert` file is a client certificate, and a CA file must end in `.crt`";
         unusable(path, format!("cannot read its key {key}: {error}; {advice}"))
     })?;
     let key = provider.key_provider.load_private_key(key).map_err(|error| unusable(path, error))?;

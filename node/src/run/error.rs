@@ -17,18 +17,19 @@ pub enum NodeError {
     Options(#[from] OptionsError),
     #[error(transparent)]
     Tls(#[from] TlsError),
-    #[error("certificate is of {found}, but `host_id` makes this node {expected}; issue another")]
+    #[error("the certificate was issued to {found}, but `host_id` identifies this node as \
+        {expected}; issue a new certificate")]
     Identity { found: Identity, expected: String },
-    #[error("cannot make {}", path.display())]
+    #[error("cannot create {}", path.display())]
     Directory {
         path: PathBuf,
         #[source]
         source: io::Error,
     },
-    #[error("another node runs with {}; end it first", .0.display())]
+    #[error("another node is already using {}; stop it first", .0.display())]
     Running(PathBuf),
     #[error(
-        "cannot read what was kept in {}; repair the disk, or delete `obeyed` there",
+        "cannot read the saved state in {}; repair the disk, or delete the file `obeyed` there",
         path.display()
     )]
     State {
@@ -36,13 +37,13 @@ pub enum NodeError {
         #[source]
         source: io::Error,
     },
-    #[error("cannot look for what runs in {}", path.display())]
+    #[error("cannot list the runs in {}", path.display())]
     Adopt {
         path: PathBuf,
         #[source]
         source: io::Error,
     },
-    #[error("cannot listen for streams on {address}; another process may have the port")]
+    #[error("cannot listen for streams on {address}; check whether another process uses the port")]
     Streams {
         address: SocketAddr,
         #[source]
@@ -50,7 +51,7 @@ pub enum NodeError {
     },
     #[error(transparent)]
     Metrics(#[from] MetricsServerError),
-    #[error("metrics cannot be registered")]
+    #[error("cannot register metrics")]
     Registry(#[source] berth_metrics::Error),
     #[error("{0}")]
     Backups(String),

@@ -72,7 +72,7 @@ pub async fn run_with(
     let server_handle = server.handle();
     actix_rt::spawn(server);
     let name = &settings.host_name;
-    tracing::info!(host = %settings.host, name, metrics = %address, "node starts");
+    tracing::info!(host = %settings.host, name, metrics = %address, "node starting");
 
     let (mut registrar, datastores) = Registrar::new(&settings);
     // Before anything is adopted: runs lie on datastores.
@@ -179,7 +179,7 @@ pub async fn run_with(
     actix_rt::spawn(witness::run(contact.subscribe(), datastores, fencing, tell));
 
     shutdown.await;
-    tracing::info!("node ends; what runs goes on");
+    tracing::info!("node stopping; container VMs keep running");
     streams.stop();
     hypervisor.close().await;
     server_handle.stop(false).await;
@@ -194,7 +194,7 @@ fn attend_keeper(
     metrics: &NodeMetrics,
 ) -> (watch::Sender<Contact>, Guard) {
     let terms = session::TERMS.load(&settings.state_directory).unwrap_or_else(|error| {
-        tracing::warn!(%error, "what the cell told of leases and landmarks cannot be read");
+        tracing::warn!(%error, "cannot read the saved lease duration and landmarks");
         None
     });
     let contact = watch::Sender::new(Contact { terms, ..Contact::default() });
@@ -226,7 +226,7 @@ async fn open_networks(settings: &Settings) -> Networks {
 /// Without them the configured ones have to do.
 fn schedulers_heard_of(state_directory: &Path) -> Option<Schedulers> {
     session::SCHEDULERS.load(state_directory).unwrap_or_else(|error| {
-        tracing::warn!(%error, "what the cell told of its schedulers cannot be read");
+        tracing::warn!(%error, "cannot read the saved scheduler addresses");
         None
     })
 }
@@ -269,7 +269,8 @@ async fn sweep(datastores: &ReachedReader, host: HostId) {
                     tracing::info!(datastore = datastore.name, drafts, discarded, "swept");
                 }
                 Err(error) => {
-                    tracing::warn!(datastore = datastore.name, %error, "could not be swept");
+                    tracing::warn!(datastore = datastore.name, %error,
+                        "cannot clean up the datastore");
                 }
             }
         }
@@ -319,7 +320,7 @@ async fn keep_gathering(
                 // A full mailbox is emptied long before the next look.
                 session.post(FactsGathered(Box::new(facts)));
             }
-            Err(error) => tracing::error!(%error, "facts of this host cannot be gathered"),
+            Err(error) => tracing::error!(%error, "cannot collect host facts"),
         }
     }
 }

@@ -15,15 +15,16 @@ impl Session {
         match message {
             FromScheduler::Welcome { cell, incarnation, silent_after_ms } => {
                 let State::Registering { replica, link } = &self.state else {
-                    return self.lose("welcomed out of turn", context);
+                    return self.lose("unexpected welcome message", context);
                 };
                 tracing::info!(replica, %cell, silent_after_ms, "registered with the leader");
                 let link = link.clone();
                 let welcome = self.obedience.welcomed(cell, incarnation);
                 if welcome == Welcome::Past {
                     let incarnation = incarnation.0;
-                    tracing::error!(replica, %cell, incarnation, "the cell was restored since");
-                    return self.lose("welcomed by a past life of the cell", context);
+                    tracing::error!(replica, %cell, incarnation,
+                        "the scheduler belongs to an earlier incarnation of the cell");
+                    return self.lose("welcomed by an earlier incarnation of the cell", context);
                 }
                 let beat_ms = u64::try_from(HEARTBEAT.as_millis()).unwrap_or(u64::MAX);
                 // Half of the leader's own: whoever else leads must hear us before it calls us
@@ -38,7 +39,7 @@ impl Session {
                 self.tell_facts();
                 self.report();
                 if welcome == Welcome::Anew {
-                    tracing::info!(%cell, "the cell is told what runs here before it is obeyed");
+                    tracing::info!(%cell, "answering the roll call before applying assignments");
                     self.tell_agent(Orders::AnswerRoll);
                 }
             }
@@ -50,7 +51,7 @@ impl Session {
                 self.dial(context);
             }
             FromScheduler::Refused { reason } => {
-                tracing::error!(reason, "the leader refuses this host");
+                tracing::error!(reason, "the leader rejected this host");
                 self.lose("refused", context);
             }
             FromScheduler::Assignment(update) => {
@@ -88,7 +89,7 @@ impl Session {
         self.obedience.told();
         self.keep_floor();
         if std::mem::take(&mut self.too_early) {
-            let reason = "what runs here had to be told first".to_owned();
+            let reason = "the roll call had to be answered first".to_owned();
             // The leader has it: a new host need not wait for a beat.
             if !self.say(FromNode::WholeWanted { reason: reason.clone() }) {
                 self.whole_wanted = Some(reason);
@@ -116,13 +117,15 @@ impl Session {
                 self.say(FromNode::Obeyed { generation });
             }
             Verdict::Older { floor } => {
-                tracing::error!(floor = floor.0, "assignment refused: older than one before");
+                tracing::error!(floor = floor.0,
+                    "rejected an assignment older than one already applied");
                 self.around.metrics.assignment_refused("older");
-                let reason = format!("generation {} was obeyed before", floor.0);
+                let reason = format!("generation {} was already applied", floor.0);
                 self.whole_wanted = Some(reason);
             }
             Verdict::WholeWanted { reason } => {
-                tracing::warn!(reason, "assignment does not fit");
+                tracing::warn!(reason,
+                    "cannot apply the assignment update; requesting the full assignment");
                 self.around.metrics.assignment_refused("misfit");
                 self.say(FromNode::WholeWanted { reason });
             }
@@ -137,7 +140,7 @@ impl Session {
         }
         if self.route.learn(&schedulers.addresses) {
             let replicas: Vec<u64> = schedulers.addresses.keys().copied().collect();
-            tracing::info!(?replicas, "the cell says where its schedulers are");
+            tracing::info!(?replicas, "scheduler addresses updated");
         }
         if let Some(files) = &self.files {
             files.schedulers.send_replace(Some(schedulers.clone()));

@@ -70,7 +70,7 @@ impl<T: Clone + Serialize + DeserializeOwned + Send + Sync + 'static> KeptFile<T
                 let storing = move || file.store(&directory, &content);
                 if let Ok(Err(error)) = tokio::task::spawn_blocking(storing).await {
                     tracing::error!(%error, directory = %state_directory.display(),
-                        file = self.name, "state was not kept");
+                        file = self.name, "cannot save session state");
                 }
             }
         });

@@ -94,7 +94,9 @@ async fn open(tls: &Tls, to: SocketAddr) -> Result<Link, String> {
     match tokio::time::timeout(DIAL_TIMEOUT, opening).await {
         Ok(Ok(link)) => Ok(link),
         Ok(Err(error)) => Err(format!("scheduler at {to}: {}", with_causes(&error))),
-        Err(_) => Err(format!("scheduler at {to} did not answer within {DIAL_TIMEOUT:?}")),
+        Err(_) => {
+            Err(format!("scheduler at {to} did not respond within {} s", DIAL_TIMEOUT.as_secs()))
+        }
     }
 }
 
@@ -116,7 +118,7 @@ async fn read(mut receiver: LinkReceiver, attempt: u64, session: &Addr<Session>)
                     return "the session actor is gone".into();
                 }
             }
-            Ok(None) => return "the scheduler closed the link".into(),
+            Ok(None) => return "the scheduler closed the connection".into(),
             Err(error) => return with_causes(&error),
         }
     }
@@ -127,7 +129,7 @@ async fn write(mut sender: LinkSender, mut messages: mpsc::Receiver<FromNode>) -
         match tokio::time::timeout(WRITE_TIMEOUT, sender.send(&message)).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => return with_causes(&error),
-            Err(_) => return "the scheduler takes no messages".into(),
+            Err(_) => return "timed out sending to the scheduler".into(),
         }
     }
     // The actor has moved on; whether the other side hears a proper end changes nothing.

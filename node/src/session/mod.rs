@@ -204,14 +204,14 @@ impl Session {
         let register =
             FromNode::Register { facts: Box::new(self.facts.clone()), held: self.obedience.held() };
         if link.try_send(register).is_err() {
-            return self.lose("link closed at once", context);
+            return self.lose("connection closed before registration", context);
         }
         self.told = Some(self.facts.clone());
         self.enter(State::Registering { replica, link });
         let number = self.attempt;
         context.run_later(WELCOME_TIMEOUT, move |actor, context| {
             if actor.attempt == number && !matches!(actor.state, State::Registered { .. }) {
-                actor.lose("no welcome in time", context);
+                actor.lose("timed out waiting for the leader's welcome", context);
             }
         });
     }
@@ -264,7 +264,7 @@ impl Session {
         if let State::Registered { link, sequence, answered, patience } = &mut self.state {
             if sequence.saturating_sub(*answered) >= *patience {
                 // It may be frozen, or cut off; then no error would ever come.
-                return self.lose("the leader is silent", context);
+                return self.lose("the leader is unresponsive", context);
             }
             *sequence += 1;
             if link.try_send(FromNode::Heartbeat { sequence: *sequence }).is_ok() {

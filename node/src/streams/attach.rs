@@ -107,7 +107,7 @@ async fn pump_input(
         };
         let untaken = match (heard, input) {
             (Ok(Some(ToNode::Data(data))), _) if data.len() > DATA_MAX => {
-                return Err(Close::Failed("a piece of stdin is over 256 KiB".into()));
+                return Err(Close::Failed("a stdin chunk exceeds 256 KiB".into()));
             }
             (Ok(Some(ToNode::Data(data))), Some(run)) => {
                 unless_gone(write(run, Bytes::from(data)), receiver.hung_up()).await
@@ -118,7 +118,8 @@ async fn pump_input(
                 unless_gone(run.close_stdin(), receiver.hung_up()).await.map(|_| None)
             }
             (Ok(Some(ToNode::Data(_) | ToNode::Eof)), None) => Some(None),
-            (Ok(Some(ToNode::Request(_))), _) => return Err(Close::Failed("asked twice".into())),
+            (Ok(Some(ToNode::Request(_))), _) => return Err(Close::Failed(
+                "unexpected second request on the stream".into())),
             (Ok(None) | Err(_), _) => None,
         };
         match untaken {
@@ -142,7 +143,7 @@ async fn write(run: &VmHandle, mut rest: Bytes) -> Option<Vec<u8>> {
         if let Err(error) = run.write_stdin(rest.slice(..count)).await {
             // A process that has closed its stdin, or is over, takes no more; that is no failure of
             // the stream, whose output goes on to its end.
-            tracing::debug!(error = with_causes(&error), "stdin was not taken");
+            tracing::debug!(error = with_causes(&error), "cannot write to stdin");
             return run.went_to().await.map(|_| rest.to_vec());
         }
         rest = rest.slice(count..);
@@ -172,6 +173,6 @@ async fn shut(run: &VmHandle) {
     // What others left there may be in the way for as long as the process takes nothing.
     let closing = unless_gone(run.close_stdin(), std::future::ready(()));
     if let Some(Err(error)) = closing.await {
-        tracing::debug!(error = with_causes(&error), "stdin was not closed");
+        tracing::debug!(error = with_causes(&error), "cannot close stdin");
     }
 }

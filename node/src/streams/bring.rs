@@ -55,12 +55,12 @@ pub async fn serve(
 
 /// For a run that is about to come with its disks; an error is why it cannot.
 pub(super) async fn for_migration(around: &Surroundings, order: &BringOrder) -> Result<(), String> {
-    let unbrought = |why: String| format!("its image cannot be brought to the target: {why}");
+    let unbrought = |why: String| format!("cannot copy the image to the target: {why}");
     let datastore = reach(around, order.to).map_err(|refusal| unbrought(refusal.to_string()))?;
     match bring(around, Shelf { datastore, endpoint: order.endpoint }, order).await {
         Ok(()) => Ok(()),
         Err(Close::Failed(why)) => Err(unbrought(why)),
-        Err(_) => Err(unbrought("a link broke".to_owned())),
+        Err(_) => Err(unbrought("the connection failed".to_owned())),
     }
 }
 
@@ -87,7 +87,8 @@ async fn bring(around: &Surroundings, shelf: Shelf, order: &BringOrder) -> Resul
         return Err(trouble(failure));
     }
     if !outcome.loaded.iter().any(|loaded| loaded.id == image) {
-        return Err(Close::Failed(format!("what came is not image {short}")));
+        return Err(Close::Failed(format!(
+            "the transferred archive does not contain image {short}")));
     }
     tracing::info!(image = short, datastore = to, "image was copied from another datastore");
     Ok(())
@@ -120,10 +121,10 @@ async fn fetch(
             .map(|(link, _)| link)
     };
     let mut link = connecting.await.map_err(Close::Failed)?;
-    let said = |words: String| Close::Failed(format!("the host that has the image: {words}"));
+    let said = |words: String| Close::Failed(format!("source host of the image: {words}"));
     loop {
         let Ok(heard) = tokio::time::timeout(SILENCE, link.receive::<FromNode>()).await else {
-            return Err(said(format!("it said nothing for {} seconds", SILENCE.as_secs())));
+            return Err(said(format!("no data received for {} seconds", SILENCE.as_secs())));
         };
         match heard {
             Ok(Some(FromNode::Output { data, .. })) => {
@@ -134,7 +135,7 @@ async fn fetch(
             Ok(Some(FromNode::Failed(reason))) => return Err(said(reason)),
             Ok(Some(FromNode::Refused(refusal))) => return Err(said(refusal.to_string())),
             Ok(Some(_)) => {}
-            Ok(None) => return Err(said("it closed the connection".to_owned())),
+            Ok(None) => return Err(said("connection closed".to_owned())),
             Err(error) => return Err(said(with_causes(&error))),
         }
     }
@@ -154,13 +155,13 @@ pub(super) async fn connect(
             found
                 .ok()
                 .and_then(|mut all| all.next())
-                .ok_or_else(|| format!("`{address}` of {host} is no address"))?
+                .ok_or_else(|| format!("cannot resolve address `{address}` of {host}"))?
         }
     };
     let trouble = |error: LinkError| format!("{host} at {address}: {}", with_causes(&error));
     let (mut link, peer) = around.tls.connect(address, Role::Node).await.map_err(trouble)?;
     if peer.id != host.to_string() {
-        return Err(format!("{host} was asked for, but {} answered", peer.id));
+        return Err(format!("expected host {host}, but connected to {}", peer.id));
     }
     let (_, theirs) = link.exchange_hello(&hello()).await.map_err(trouble)?;
     link.set_limit(MESSAGE_MAX);

@@ -41,7 +41,7 @@ pub(super) async fn admit(
             logs::serve(link, &around, datastore, container, request, Some(offset)).await
         }
         StreamRequest::HandOver { .. } => {
-            refuse(link, StreamRefusal::Other("only a node hands a run over".into())).await
+            refuse(link, StreamRefusal::Other("only a node may hand over a run".into())).await
         }
         StreamRequest::LoadImages { datastore, endpoint } => {
             load::serve(link, &around, datastore, endpoint).await
@@ -130,12 +130,12 @@ pub(super) async fn admit_node(
         (_, Err(_)) => refuse(link, StreamRefusal::TooMany).await,
         (_, Ok(_)) => {
             let refusal =
-                StreamRefusal::Other("a node may ask for images, or hand a run over".into());
+                StreamRefusal::Other("a node may only request images or hand over a run".into());
             refuse(link, refusal).await
         }
     };
     if let Err(refusal) = outcome {
-        tracing::info!(kind, %refusal, "stream of another node refused");
+        tracing::info!(kind, %refusal, "stream from another node refused");
         around.metrics.stream_refused(kind);
     }
 }

@@ -22,7 +22,7 @@ const WORDS_MAX: usize = 4096;
 /// For so long a container stays halted for a client that takes nothing.
 const HALTED_PATIENCE: Duration = Duration::from_secs(20);
 const MOVED: &str =
-    "the container has moved to another host meanwhile, and this was done only in part; try again";
+    "the container moved to another host during the operation, which is incomplete; try again";
 
 pub async fn serve(
     link: Link,
@@ -84,7 +84,7 @@ pub async fn serve_halted(
             };
             run.halted(work).await.unwrap_or_else(|error| {
                 let reason = with_causes(&error);
-                Close::Failed(format!("the container's processes cannot be halted: {reason}"))
+                Close::Failed(format!("cannot freeze the container's processes: {reason}"))
             })
         }
     };
@@ -108,7 +108,7 @@ pub async fn visit(
                 continue;
             }
             Some(Err(NoVisit::Refused(reason))) => reason,
-            None => "the node is ending".to_owned(),
+            None => "the node is shutting down".to_owned(),
         };
         return refuse(link, StreamRefusal::Other(refused)).await;
     };
@@ -186,7 +186,7 @@ async fn pump_output(sender: &mut LinkSender, heard: &mut ExecHeard, patience: D
                 return Close::Failed(String::from_utf8_lossy(&words).into_owned());
             }
             Some(FromExec::Exited(_)) | None => {
-                return Close::Failed("the container ended meanwhile".to_owned());
+                return Close::Failed("the container stopped during the operation".to_owned());
             }
             Some(FromExec::Started { .. } | FromExec::StdinCredit { .. }) => continue,
         };

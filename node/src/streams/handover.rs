@@ -40,7 +40,7 @@ pub async fn dial_all(around: Surroundings, execs: Execs) {
                 Ok((link, takes_model)) => {
                     pass_on(link, conduit, takes_model, execs.moving(container), drop).await;
                 }
-                Err(reason) => conduit.give_up(&format!("the target is not reached: {reason}")),
+                Err(reason) => conduit.give_up(&format!("cannot reach the target: {reason}")),
             }
         });
     }
@@ -95,7 +95,7 @@ async fn dial(
             let (mut link, hello) = connect(around, order.to, &order.address, request).await?;
             let takes_model = hello.features.iter().any(|name| name == MACHINE_MODEL);
             let answer = link.receive::<FromNode>().await.map_err(|error| with_causes(&error))?;
-            Ok::<_, String>(((link, takes_model), answer.ok_or("it closed the connection")?))
+            Ok::<_, String>(((link, takes_model), answer.ok_or("connection closed")?))
         };
         match asked.await {
             Ok((link, FromNode::Accepted)) => return Ok(link),
@@ -103,7 +103,7 @@ async fn dial(
                 until = Instant::now() + UNREACHED_LIMIT;
             }
             Ok((_, FromNode::Refused(refusal))) => return Err(refusal.to_string()),
-            Ok(_) => return Err("it answered what does not belong there".to_owned()),
+            Ok(_) => return Err("unexpected response".to_owned()),
             Err(reason) if Instant::now() >= until => return Err(reason),
             Err(_) => {}
         }
@@ -146,8 +146,9 @@ async fn pass_on(
                 Ok(Some(Handover::Exec(moved))) => coming(*moved),
                 // Read to its end though nobody listens, or a reset might take last words along.
                 Ok(Some(heard)) => drop(to_run.send(heard).await),
-                Ok(None) => break "the other host closed the link".to_owned(),
-                Err(error) => break format!("the link between the hosts: {}", with_causes(&error)),
+                Ok(None) => break "the other host closed the connection".to_owned(),
+                Err(error) => break format!(
+                    "the connection between the hosts failed: {}", with_causes(&error)),
             }
         };
         drop(to_run.send(Handover::GivenUp(reason)).await);

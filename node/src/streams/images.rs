@@ -78,7 +78,7 @@ pub async fn pull(
         Wanted::Digest(digest) => format!("{}@{digest}", repository.name),
         Wanted::AllTags => repository.name.clone(),
     };
-    tracing::info!(image = shown, registry = repository.registry, "image is pulled");
+    tracing::info!(image = shown, registry = repository.registry, "pulling image");
     let (told, steps) = mpsc::channel(STEPS);
     let work = around.loader.pull(Shelf { datastore, endpoint: order.endpoint }, order, told);
     let (mut sender, mut receiver) = link.split();
@@ -87,7 +87,7 @@ pub async fn pull(
         Ok(Ok(())) => Close::End,
         Ok(Err(TransferError::Registry(error))) => {
             let (trouble, reason) = error.told(&repository, &shown);
-            tracing::warn!(image = shown, reason, "a registry did not give an image");
+            tracing::warn!(image = shown, reason, "image pull failed");
             // A client that hears of wrong credentials here would ask its user for a password, as it
             // does for no pull from Docker Engine.
             let trouble = match trouble {
@@ -114,7 +114,7 @@ pub async fn push(
         Err(refusal) => return refuse(link, refusal).await,
     };
     let shown = format!("{}:{}", order.repository.name, order.tag);
-    tracing::info!(image = shown, "image is pushed");
+    tracing::info!(image = shown, "pushing image");
     let (told, steps) = mpsc::channel(STEPS);
     let work = around.loader.push(datastore, order, told);
     let (mut sender, mut receiver) = link.split();
@@ -126,7 +126,7 @@ pub async fn push(
         }
         Ok(Err(TransferError::Registry(error))) => {
             let reason = with_causes(&error);
-            tracing::warn!(image = shown, reason, "a registry did not take an image");
+            tracing::warn!(image = shown, reason, "image push failed");
             let unreachable = matches!(error, RegistryError::Unreachable(_));
             let trouble =
                 if unreachable { RegistryTrouble::Unreachable } else { RegistryTrouble::Other };
@@ -140,7 +140,7 @@ pub async fn push(
 
 pub(super) fn failed(image: &str, error: &LoadError) -> Close {
     let reason = with_causes(error);
-    tracing::warn!(image, reason, "an image was not transferred");
+    tracing::warn!(image, reason, "image operation failed");
     Close::Failed(reason)
 }
 
@@ -205,9 +205,9 @@ pub async fn make(
         Err(end) => end,
         Ok(recipe) => tokio::select! {
             made = recipe.finish() => match made {
-                Err(error) => failed("a new one", &error),
+                Err(error) => failed("(new image)", &error),
                 Ok(image) => {
-                    tracing::info!(image = image.id.short(), "image made");
+                    tracing::info!(image = image.id.short(), "image created");
                     let loaded = FromNode::Loaded(Box::new(image));
                     send(&mut sender, &loaded).await.map_or_else(|end| end, |()| Close::End)
                 }
@@ -232,10 +232,11 @@ async fn take_layer(
                 recipe = taken.map_err(|error| Close::Failed(with_causes(&error)))?;
             }
             Some(ToNode::Data(_)) => {
-                return Err(Close::Failed("a piece of the layer is over 256 KiB".into()));
+                return Err(Close::Failed("a layer chunk exceeds 256 KiB".into()));
             }
             Some(ToNode::Eof) => return Ok(recipe),
-            Some(ToNode::Request(_)) => return Err(Close::Failed("asked twice".into())),
+            Some(ToNode::Request(_)) => return Err(Close::Failed(
+                "unexpected second request on the stream".into())),
             None => return Err(Close::Gone),
         }
     }
@@ -323,7 +324,7 @@ pub async fn collect(
     let end = match send(&mut sender, &FromNode::Accepted).await {
         Err(end) => end,
         Ok(()) => match collecting.await {
-            Err(error) => failed("unneeded ones", &error),
+            Err(error) => failed("(unused images)", &error),
             Ok(images::Collected { images, layers, bytes }) => {
                 if images + layers > 0 {
                     tracing::info!(
@@ -331,7 +332,7 @@ pub async fn collect(
                         images,
                         layers,
                         bytes,
-                        "unneeded images deleted"
+                        "unused images deleted"
                     );
                 }
                 around.metrics.images_collected.inc_by(images);

@@ -22,7 +22,7 @@ const UNKNOWN_MAX: usize = 1024;
 /// of the same thread, and what they share stays on it.
 pub async fn serve(listener: std::net::TcpListener, around: Surroundings) {
     if let Err(error) = actix_rt::spawn(accept(listener, around)).await {
-        tracing::error!(%error, "streams are served no longer");
+        tracing::error!(%error, "the stream listener stopped");
     }
 }
 
@@ -30,7 +30,7 @@ async fn accept(listener: std::net::TcpListener, around: Surroundings) {
     let listener = match TcpListener::from_std(listener) {
         Ok(listener) => listener,
         Err(error) => {
-            tracing::error!(%error, "streams cannot be served");
+            tracing::error!(%error, "cannot start the stream listener");
             return;
         }
     };
@@ -42,13 +42,13 @@ async fn accept(listener: std::net::TcpListener, around: Surroundings) {
         let (tcp, peer) = match listener.accept().await {
             Ok(accepted) => accepted,
             Err(error) => {
-                tracing::warn!(%error, "no stream can be accepted");
+                tracing::warn!(%error, "cannot accept a stream connection");
                 tokio::time::sleep(Duration::from_millis(100)).await;
                 continue;
             }
         };
         let Some(stranger) = strangers.enter(peer.ip()) else {
-            tracing::warn!(%peer, "too many connections at once, this one is closed");
+            tracing::warn!(%peer, "too many unauthenticated connections; closing this one");
             continue;
         };
         let (around, slots, execs) = (around.clone(), slots.clone(), execs.clone());
@@ -64,7 +64,7 @@ async fn accept(listener: std::net::TcpListener, around: Surroundings) {
                 }
                 Ok(None) => {}
                 Err(error) => {
-                    tracing::warn!(%peer, error = with_causes(&error), "stream did not open");
+                    tracing::warn!(%peer, error = with_causes(&error), "cannot open the stream");
                 }
             }
         });
@@ -88,7 +88,8 @@ async fn ask(
         None => Ok(None),
         Some(ToNode::Request(request)) => {
             if peer.role == Role::Scheduler && !is_known(&around.schedulers, &peer.id).await {
-                tracing::warn!(replica = peer.id, "the cell has no such scheduler");
+                tracing::warn!(replica = peer.id,
+                    "refusing a scheduler that is not a replica of the cell");
                 around.metrics.stream_refused(kind(&request));
                 // Logged and counted.
                 let _ = refuse(link, StreamRefusal::UnknownScheduler(peer.id)).await;
@@ -97,7 +98,8 @@ async fn ask(
             Ok(Some((link, peer, request)))
         }
         Some(ToNode::Data(_) | ToNode::Eof) => {
-            let refusal = StreamRefusal::Other("the first message of a stream asks".into());
+            let refusal = StreamRefusal::Other(
+                "the first message of a stream must be a request".into());
             link.send(&FromNode::Refused(refusal)).await?;
             Ok(None)
         }

@@ -54,10 +54,11 @@ async fn take(
                     .map_err(|error| Close::Failed(with_causes(&error)))?;
             }
             Some(ToNode::Data(_)) => {
-                return Err(Close::Failed("a piece of the archive is over 256 KiB".into()));
+                return Err(Close::Failed("an archive chunk exceeds 256 KiB".into()));
             }
             Some(ToNode::Eof) => return Ok(incoming),
-            Some(ToNode::Request(_)) => return Err(Close::Failed("asked twice".into())),
+            Some(ToNode::Request(_)) => return Err(Close::Failed(
+                "unexpected second request on the stream".into())),
             None => return Err(Close::Gone),
         }
     }

@@ -116,7 +116,7 @@ async fn work(
     };
     let end = match report {
         Some(report) => output(&mut sender, &codec::encode(&report)).await,
-        None => Err(Close::Failed("the job is to be asked for again".to_owned())),
+        None => Err(Close::Failed("the job must be retried".to_owned())),
     };
     close(sender, end.map_or_else(|end| end, |()| Close::End)).await;
 }
@@ -139,12 +139,14 @@ async fn find(
             Ok(mut snapshots) => {
                 let left_out = work::keep_known(&mut snapshots);
                 if left_out > 0 {
-                    tracing::warn!(volume = %volume.id, left_out, "some snapshots are left out");
+                    tracing::warn!(volume = %volume.id, left_out,
+                        "omitting some snapshots of a volume");
                 }
                 volume.snapshots = snapshots;
             }
             // The volume's next job tells them.
-            Err(error) => tracing::warn!(volume = %volume.id, %error, "snapshots are left out"),
+            Err(error) => tracing::warn!(volume = %volume.id, %error,
+                "cannot list the snapshots of a volume"),
         }
     }
     Ok(codec::encode(&found))

@@ -46,7 +46,8 @@ impl Kept {
         let Configuration { generation, state } = self.held();
         if change.since != generation || change.generation <= generation {
             let (since, offered, held) = (change.since.0, change.generation.0, generation.0);
-            return Err(format!("generation {offered} follows {since}, and {held} is in use"));
+            return Err(format!(
+                "generation {offered} is based on {since}, but the current generation is {held}"));
         }
         let generation = change.generation;
         let mut next = NetworkState::clone(&state);
@@ -65,7 +66,8 @@ impl Kept {
                 let stored = tokio::task::spawn_blocking(move || store(&directory, &configuration));
                 let stored = stored.await.unwrap_or_else(|panic| Err(io::Error::other(panic)));
                 if let Err(error) = stored {
-                    tracing::warn!(%error, "a restart of the switch will miss its last state");
+                    tracing::warn!(%error,
+                        "cannot save the switch state; a restart would lose the latest changes");
                 }
                 // Cut short at the end, when what came meanwhile is written.
                 let mut over = held.clone();

@@ -46,13 +46,13 @@ impl Lending {
         let key = (word, slot);
         let Some(asked) = self.asked.get_mut(&key) else {
             let Some(asked) = self.ask(fabric, &key.0, slot) else {
-                return refused("no server gives this NIC an address");
+                return refused("this NIC does not use DHCP");
             };
             self.asked.insert(key, asked);
-            return refused("a server is being asked");
+            return refused("DHCP request in progress");
         };
         let leased = match asked.answer.try_recv() {
-            Err(TryRecvError::Empty) => return refused("a server is being asked"),
+            Err(TryRecvError::Empty) => return refused("DHCP request in progress"),
             Ok(leased) => leased,
             Err(TryRecvError::Closed) => None,
         };
@@ -60,7 +60,7 @@ impl Lending {
         self.asked.remove(&key);
         match leased {
             Some((address, lease)) => FromSwitch::Leased { address, lease },
-            None => refused("no server has given an address"),
+            None => refused("no DHCP server granted a lease"),
         }
     }
 
@@ -105,20 +105,20 @@ mod tests {
             let FromSwitch::Refused { reason } = answer else { panic!("{answer:?}") };
             reason
         };
-        assert_eq!(ask("b"), "no server gives this NIC an address");
+        assert_eq!(ask("b"), "this NIC does not use DHCP");
         for _ in 0..2 {
-            assert_eq!(ask("a"), "a server is being asked");
+            assert_eq!(ask("a"), "DHCP request in progress");
             let heard = async {
                 loop {
                     tokio::task::yield_now().await;
                     let heard = ask("a");
-                    if heard != "a server is being asked" {
+                    if heard != "DHCP request in progress" {
                         return heard;
                     }
                 }
             };
             let heard = tokio::time::timeout(Duration::from_secs(20), heard).await.unwrap();
-            assert_eq!(heard, "no server has given an address");
+            assert_eq!(heard, "no DHCP server granted a lease");
         }
     }
 }

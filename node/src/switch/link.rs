@@ -78,7 +78,7 @@ pub async fn attend(
         attendant.metrics.switch_connected.set(0);
         attendant.seen.send_if_modified(|seen| seen.introduction.take().is_some());
         if attendant.missed.as_ref() != Some(&error) {
-            tracing::warn!(error, "no switch");
+            tracing::warn!(error, "cannot connect to the switch");
             attendant.missed = Some(error);
         }
     }
@@ -95,7 +95,7 @@ impl Attendant {
 
     async fn converse(&mut self, path: &Path, clock: &mut Interval) -> Result<(), ControlError> {
         let mut link = ControlLink::connect(path, &hello()).await?;
-        tracing::info!("switch is there");
+        tracing::info!("connected to the switch");
         self.metrics.switch_connected.set(1);
         self.missed = None;
         self.take(link.ask(&ToSwitch::Introduce).await?);
@@ -134,7 +134,7 @@ impl Attendant {
             generation = change.generation;
             match link.ask(&ToSwitch::Change(Box::new(change))).await? {
                 FromSwitch::Refused { reason } => {
-                    tracing::warn!(reason, "switch refuses its state");
+                    tracing::warn!(reason, "the switch rejected the network state");
                     return Ok(None);
                 }
                 answer @ (FromSwitch::Kept { .. }
@@ -165,7 +165,7 @@ impl Attendant {
                 }
             }
             let next = tokio::time::timeout(ANSWER_LIMIT, link.receive()).await;
-            let next = next.map_err(|_| ControlError::TimedOut("tell all of its state"))?;
+            let next = next.map_err(|_| ControlError::TimedOut("send its full state"))?;
             answer = next?.ok_or(ControlError::ClosedEarly)?;
         };
         self.show(generation);
@@ -207,7 +207,8 @@ impl Attendant {
                 self.metrics.switch_kernel_networks.set(whole(counts.kernel_networks));
                 self.metrics.switch_leases.set(whole(counts.leases));
             }
-            FromSwitch::Refused { reason } => tracing::warn!(reason, "switch does not answer"),
+            FromSwitch::Refused { reason } => tracing::warn!(reason,
+                "the switch rejected a request"),
             FromSwitch::Reached(introduction) => {
                 self.seen.send_modify(|seen| seen.introduction = Some(introduction));
             }

@@ -109,7 +109,8 @@ pub enum SwitchError {
     #[error(transparent)]
     Control(#[from] ControlError),
     #[error(
-        "network state in {} cannot be read; repair the disk, or delete the file to start with none",
+        "cannot read the network state in {}; repair the disk, or delete the file to start with an \
+         empty state",
         path.display()
     )]
     Kept {
@@ -117,13 +118,13 @@ pub enum SwitchError {
         #[source]
         source: std::io::Error,
     },
-    #[error("cannot make the state directory {}", path.display())]
+    #[error("cannot create the state directory {}", path.display())]
     Directory {
         path: PathBuf,
         #[source]
         source: std::io::Error,
     },
-    #[error("switches of other hosts cannot be served at {address}; is the address this host's?")]
+    #[error("cannot bind the tunnel to {address}; check that the address belongs to this host")]
     Tunnel {
         address: SocketAddr,
         #[source]
@@ -138,12 +139,12 @@ impl Options {
         absolute("state_directory", &self.state_directory)?;
         if let Some(tunnel) = self.tunnel.filter(|tunnel| tunnel.ip().is_unspecified()) {
             let (option, value) = ("tunnel", tunnel.to_string());
-            let rule = "it is an address at which other hosts reach this one";
+            let rule = "must be an address at which other hosts can reach this host";
             return Err(OptionsError::Refused { option, value, rule });
         }
         if let Some(vxlan) = self.vxlan.filter(|vxlan| *vxlan == 0 || self.tunnel.is_none()) {
             let (option, value) = ("vxlan", vxlan.to_string());
-            let rule = "it is 1 to 65,535, beside a `tunnel`";
+            let rule = "must be 1 to 65,535, and requires `tunnel`";
             return Err(OptionsError::Refused { option, value, rule });
         }
         for (name, uplink) in &self.uplinks {
@@ -162,13 +163,13 @@ impl UplinkOptions {
         let ways: Vec<&String> =
             [&self.bridge, &self.interface, &self.tap].into_iter().flatten().collect();
         let [way] = ways.as_slice() else {
-            let rule = "each has one of `bridge`, `interface` and `tap`";
+            let rule = "must have exactly one of `bridge`, `interface` and `tap`";
             return Err(OptionsError::Refused { option: "uplinks", value: name.to_owned(), rule });
         };
         if (1..=INTERFACE_NAME_MAX).contains(&way.len()) && !way.contains(['/', ' ']) {
             return Ok(());
         }
-        let rule = "it names an interface of this host, in at most 15 bytes";
+        let rule = "must be the name of a host interface, at most 15 bytes long";
         Err(OptionsError::Refused { option: "uplinks", value: (*way).clone(), rule })
     }
 }
@@ -198,7 +199,7 @@ pub async fn run(options: Options, shutdown: impl Future<Output = ()>) -> Result
     let writing = actix_rt::spawn(switch.kept.write());
     let _hearing = switch.wires.hear();
     let generation = switch.kept.held().generation.0;
-    tracing::info!(generation, "switch runs with its last state");
+    tracing::info!(generation, "switch started with its saved state");
     tokio::pin!(shutdown);
     // One node configures it: links are served one after the other, the newest replaces the others.
     let mut link: Option<ControlLink> = None;
@@ -208,13 +209,13 @@ pub async fn run(options: Options, shutdown: impl Future<Output = ()>) -> Result
             accepted = listener.accept() => match accepted {
                 Ok((stream, _)) => link = admit(stream).await.or(link),
                 Err(error) => {
-                    tracing::warn!(%error, "switch cannot take a connection");
+                    tracing::warn!(%error, "switch cannot accept a connection");
                     tokio::time::sleep(Duration::from_secs(1)).await;
                 }
             },
             message = next(&mut link) => {
                 if let Err(error) = answer(&mut link, message, &mut switch).await {
-                    tracing::warn!(error = with_causes(&error), "link of a node broke");
+                    tracing::warn!(error = with_causes(&error), "connection to the node failed");
                     link = None;
                 }
             }
@@ -222,7 +223,7 @@ pub async fn run(options: Options, shutdown: impl Future<Output = ()>) -> Result
     }
     drop(switch);
     let _written = writing.await;
-    tracing::info!("switch ends; its state stays on disk");
+    tracing::info!("switch stopped; its state remains on disk");
     Ok(())
 }
 
@@ -288,8 +289,8 @@ impl Switch {
         self.lending.follow(&fabric);
         let taps = || fabric.state().cables.keys().map(|word| tap_name(word));
         if let Some(error) = self.no_kernel.take_if(|_| is_any_there(taps())) {
-            let advice = "run the switch as root, as the node is";
-            tracing::warn!(%error, advice, "container VMs with taps are cut off");
+            let advice = "run the switch as root, like the node";
+            tracing::warn!(%error, advice, "container VMs with taps have no network");
         }
     }
 
@@ -334,7 +335,8 @@ fn drivers(options: &Options, wires: &Arc<Wires>) -> (Vec<Arc<dyn Driver>>, Opti
     let opened = Kernel::open(wires, options.vxlan, &options.uplinks);
     let no_kernel = opened.map(|kernel| drivers.push(kernel)).err();
     if let Some(error) = no_kernel.as_ref().filter(|_| options.vxlan.is_some()) {
-        tracing::warn!(%error, "the kernel carries no frames: all go through this process");
+        tracing::warn!(%error,
+            "kernel forwarding is unavailable; the switch forwards all frames itself");
     }
     drivers.push(Sockets::new(cables(&options.run_directory), wires));
     (drivers, no_kernel)
@@ -344,7 +346,7 @@ async fn admit(stream: UnixStream) -> Option<ControlLink> {
     match ControlLink::open(stream, &hello()).await {
         Ok(link) => Some(link),
         Err(error) => {
-            tracing::warn!(error = with_causes(&error), "switch refuses a peer");
+            tracing::warn!(error = with_causes(&error), "switch rejected a peer");
             None
         }
     }

@@ -104,7 +104,7 @@ impl Driver for Sockets {
             }
             match self.plug(word) {
                 Ok(plug) => drop(plugs.insert(word.clone(), plug)),
-                Err(error) => tracing::warn!(%error, cable = word, "cable cannot be served"),
+                Err(error) => tracing::warn!(%error, cable = word, "cannot bind a NIC socket"),
             }
         }
     }
@@ -152,7 +152,7 @@ async fn read(socket: &UnixDatagram, word: &str, wires: &Weak<Wires>) {
             }
             Ok(_) => wires.lose(Lost::Unplugged),
             Err(error) => {
-                tracing::warn!(%error, cable = word, "cable broke");
+                tracing::warn!(%error, cable = word, "cannot read from a NIC socket");
                 return;
             }
         }
@@ -179,7 +179,8 @@ async fn write(
                 wires.upgrade().iter().for_each(|wires| wires.lose(Lost::Refused));
                 if !std::mem::replace(&mut is_told, true) {
                     let cable = word;
-                    tracing::warn!(cable, "machine is deaf; run the switch as the node's user");
+                    tracing::warn!(cable,
+                        "cannot send frames to the VM; run the switch as the node's user");
                 }
             }
             // One that is not there yet, or no longer, misses it.

@@ -60,20 +60,20 @@ impl Phase {
 /// A request that a container VM cannot serve.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum VmError {
-    #[error("container VM does not run yet")]
+    #[error("container VM has not started yet")]
     NotRunning,
     #[error("container VM has ended")]
     Ended,
-    #[error("container VM has moved to another host meanwhile; try again")]
+    #[error("container VM has moved to another host; try again")]
     Moved,
     #[error("container VM was started without stdin")]
     NoStdin,
-    #[error("guest agent did not answer in time")]
+    #[error("guest agent did not respond in time")]
     Silent,
-    #[error("guest cannot hold back what is written to the volume")]
+    #[error("guest cannot freeze the volume's file system")]
     NotFrozen,
     #[error(
-        "guest did not finish writing to the volume within a minute; try again when it writes less"
+        "guest did not flush the volume within a minute; try again when the container writes less"
     )]
     StillWrites,
 }
@@ -237,7 +237,7 @@ impl VmHandle {
     /// Tells the cell something of it.
     pub async fn tell(&self, fact: Fact) {
         if self.facts.send(fact).await.is_err() {
-            tracing::debug!("nobody listens to facts any more");
+            tracing::debug!("dropped a fact because the agent has stopped");
         }
     }
 

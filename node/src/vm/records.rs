@@ -85,7 +85,8 @@ pub async fn saved_settings(run: &Path) -> io::Result<Vec<VmSettings>> {
                     // A node died before anything was started.
                     Ok(None) => {}
                     Err(error) => {
-                        tracing::error!(path = %path.display(), %error, "cannot read what ran here");
+                        tracing::error!(path = %path.display(), %error,
+                            "cannot read a run's settings");
                     }
                 }
             }
@@ -120,7 +121,7 @@ pub(super) fn save_started(run_directory: &Path, started_at: Timestamp) -> io::R
 pub(super) fn started_at(run_directory: &Path) -> Option<Timestamp> {
     let path = run_directory.join(STARTED_FILE);
     let started: Option<Started> = FORMAT.read(&path).unwrap_or_else(|error| {
-        tracing::warn!(path = %path.display(), %error, "cannot read when the process started");
+        tracing::warn!(path = %path.display(), %error, "cannot read the process start time");
         None
     });
     started.map(|started| started.started_at)
@@ -133,7 +134,7 @@ pub(super) fn save_part(run_directory: &Path, part: &Part) -> io::Result<()> {
 pub(super) fn part(run_directory: &Path) -> Option<Part> {
     let path = run_directory.join(MIGRATION_FILE);
     FORMAT.read(&path).unwrap_or_else(|error| {
-        tracing::error!(path = %path.display(), %error, "cannot read of a run's last migration");
+        tracing::error!(path = %path.display(), %error, "cannot read a run's migration record");
         None
     })
 }
@@ -175,7 +176,7 @@ pub(super) fn end_in_log(log: &Path) -> Option<(Exit, Timestamp)> {
         Ok(record) => record?,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return None,
         Err(error) => {
-            tracing::warn!(log = %log.display(), %error, "cannot read how a run ended");
+            tracing::warn!(log = %log.display(), %error, "cannot read a run's exit status");
             return None;
         }
     };

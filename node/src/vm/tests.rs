@@ -362,8 +362,8 @@ async fn what_keeps_a_process_from_starting_is_told_and_leaves_nothing() {
     for (script, code, words) in [
         ("missing", 127, "executable file not found in $PATH"),
         ("fail-setup", 128, "cannot mount the delta disk"),
-        ("fail-launch", 128, "the hypervisor did not start: the script says so"),
-        ("never-ready", 128, "did not answer within 60 s"),
+        ("fail-launch", 128, "the hypervisor did not start: simulated failure"),
+        ("never-ready", 128, "did not respond within 60 s"),
     ] {
         let mut bench = Bench::new(script);
         let handle = bench.start();
@@ -377,8 +377,8 @@ async fn what_keeps_a_process_from_starting_is_told_and_leaves_nothing() {
 #[actix_rt::test]
 async fn a_machine_that_vanishes_and_an_agent_that_falls_silent_end_with_255() {
     for (script, words) in [
-        ("sleep 1; vanish", "without telling"),
-        ("sleep 1; mute", "silent for 120 s while its machine ran"),
+        ("sleep 1; vanish", "without an exit status"),
+        ("sleep 1; mute", "unresponsive for 120 s while the VM was running"),
     ] {
         let mut bench = Bench::new(script);
         let handle = bench.start();

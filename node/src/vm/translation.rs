@@ -23,7 +23,7 @@ pub(super) async fn look_for_left(
 ) -> Result<Found, LaunchError> {
     let recorded = super::recorded_exit(&settings.directory, settings.epoch)
         .await
-        .map_err(LaunchError::io("look into", &settings.directory))?;
+        .map_err(LaunchError::io("inspect", &settings.directory))?;
     if let Some(recorded) = recorded {
         return Ok((Left::Recorded(recorded.verdict), None, recorded.started_at));
     }
@@ -31,7 +31,7 @@ pub(super) async fn look_for_left(
     if let Some(machine) = hypervisor.adopt(&settings.run_directory, &plan.name()).await? {
         return Ok((Left::Machine { started_at }, Some(machine), started_at));
     }
-    let launched = plan.log.try_exists().map_err(LaunchError::io("look at", &plan.log))?
+    let launched = plan.log.try_exists().map_err(LaunchError::io("access", &plan.log))?
         || started_at.is_some();
     Ok((Left::Nothing { launched }, None, started_at))
 }

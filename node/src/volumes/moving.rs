@@ -94,7 +94,8 @@ pub(super) async fn take_back(job: &Job<'_>, to: DatastoreId) -> Result<(), Trou
     if let Ok(described) = described
         && let Err(error) = blocking(move || fs::remove_file(described)).await
     {
-        tracing::warn!(volume = %job.volume.id, %error, "a copy that broke off may be left");
+        tracing::warn!(volume = %job.volume.id, %error,
+            "cannot clean up an incomplete copy of the volume");
     }
     Ok(())
 }
@@ -103,7 +104,7 @@ pub(super) async fn take_back(job: &Job<'_>, to: DatastoreId) -> Result<(), Trou
 fn begin(datastore: &Datastore, old: &Path, new: &Path) -> io::Result<()> {
     if new.join(DESCRIPTION_FILE).try_exists()? && moved_to(new)?.is_none() {
         let new = new.display();
-        let text = format!("something lies at {new} already; adopt or delete it");
+        let text = format!("{new} already holds a volume; adopt or delete it");
         return Err(io::Error::other(text));
     }
     super::delete(datastore.throw_away(new)?)?;
@@ -130,7 +131,8 @@ async fn fill(
     if !snapshots.is_empty() {
         let names: Vec<&str> = snapshots.iter().map(|snapshot| snapshot.name.as_str()).collect();
         let names = names.join(", ");
-        let why = format!("its snapshots {names} move only while no container has it");
+        let why = format!("the volume has snapshots ({names}), which can be moved only while no \
+            container uses it");
         return Err(Trouble::Failed(why));
     }
     let tell = |done: Bytes, all: Bytes| client.tell(done, all);
@@ -144,7 +146,7 @@ async fn fill(
 /// Copies all but holes.
 async fn copy_file(from: PathBuf, to: PathBuf, client: &Client) -> Result<(), String> {
     let shown = to.display().to_string();
-    let failed = |error: io::Error| format!("cannot copy its disk to {shown}: {error}");
+    let failed = |error: io::Error| format!("cannot copy the disk to {shown}: {error}");
     let open = move || {
         let (from, to) = (File::open(from)?, File::create_new(to)?);
         let size = from.metadata()?.len();

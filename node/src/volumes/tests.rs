@@ -62,7 +62,7 @@ async fn what_was_written_under_a_higher_epoch_is_neither_mounted_nor_deleted() 
     let run = run(&node, &machine.volume(1, 8));
     node.obey(true, &[(container(1), 1, run)]).await;
     let Fact::VmStartFailed { exit, .. } = node.fact().await else { panic!("it runs") };
-    assert!(exit.error.contains("volume volume-1: its disk was written"), "{}", exit.error);
+    assert!(exit.error.contains("volume volume-1: the disk was written"), "{}", exit.error);
 
     let id = later[0].volume.id;
     let remove = |epoch| remove(&machine.datastore, "main", id, Epoch(epoch));

@@ -55,7 +55,8 @@ impl Turn {
         if let Ok(false) = self.directory.try_exists()
             && let Err(error) = fs::remove_file(&self.path)
         {
-            tracing::warn!(file = %self.path.display(), %error, "an empty file is left");
+            tracing::warn!(file = %self.path.display(), %error,
+                "cannot remove a volume's lock file");
         }
     }
 }

@@ -75,12 +75,12 @@ impl Twin {
         let VolumeDisk { volume, directory, .. } = &self.disk;
         let refused = |why| io::Error::other(format!("{} {why}", directory.display()));
         let VolumePlace::Disk { folder, .. } = &volume.place else {
-            return Err(refused("is no disk"));
+            return Err(refused("is not a disk volume"));
         };
         let turn = Turn::take(&self.datastore, folder, volume.id)?;
-        let turn = turn.ok_or_else(|| refused("is being worked on"))?;
+        let turn = turn.ok_or_else(|| refused("is locked by another job"))?;
         if moving::is_whole(directory)? {
-            return Err(refused("holds a volume already; adopt or delete it"));
+            return Err(refused("already holds a volume; adopt or delete it"));
         }
         delete(self.datastore.throw_away(directory)?)?;
         make_directory(directory)?;

@@ -43,8 +43,8 @@ use tokio::time::Instant;
 /// files does.
 const DISK_PATIENCE: Duration = Duration::from_secs(8);
 const DISK_RETRY: Duration = Duration::from_millis(250);
-pub(super) const CANCELLED: &str = "it was cancelled";
-const TOO_LATE: &str = "it was cancelled; the disk may have been changed before that";
+pub(super) const CANCELLED: &str = "the job was cancelled";
+const TOO_LATE: &str = "the job was cancelled, but the disk may already have been changed";
 
 /// Why a job is not done.
 #[derive(Debug)]
@@ -99,7 +99,7 @@ pub async fn carry_out(
         Err(Trouble::Failed(why)) if !client.has_left() => JobState::Failed { why },
         Err(Trouble::Failed(why) | Trouble::Again(why)) => {
             let work = work.name();
-            tracing::info!(volume = %volume.id, work, why, "a volume's job is to be asked for again");
+            tracing::info!(volume = %volume.id, work, why, "volume job must be retried");
             return None;
         }
     };
@@ -174,7 +174,8 @@ impl Job<'_> {
                     break;
                 }
                 if self.client.has_left() || Instant::now() >= until {
-                    return Err(Trouble::Again("an earlier job of it still goes on".to_owned()));
+                    return Err(Trouble::Again(
+                        "an earlier job on the volume is still running".to_owned()));
                 }
                 tokio::time::sleep(DISK_RETRY).await;
             }
@@ -257,7 +258,7 @@ impl Job<'_> {
     async fn open(&self, ways: &[bool]) -> Result<Option<Box<dyn OpenDisk>>, Trouble> {
         let is_there = self.has_disk().await?;
         if let Some(run) = &self.run {
-            let gone = || Trouble::Again("the machine that had the disk is gone".to_owned());
+            let gone = || Trouble::Again("the VM that had the disk open has stopped".to_owned());
             let machine = run.machine().ok_or_else(gone)?;
             let disk = machine.disk(self.volume.id).await.map_err(|error| {
                 // It would say so again, as of a disk with more snapshots than anybody takes.
@@ -280,7 +281,7 @@ impl Job<'_> {
                 }
             }
             if self.client.has_left() || Instant::now() >= until {
-                return Err(Trouble::Again("its disk is in use".to_owned()));
+                return Err(Trouble::Again("the volume's disk is in use".to_owned()));
             }
             tokio::time::sleep(DISK_RETRY).await;
         }
@@ -299,7 +300,7 @@ impl Job<'_> {
             }
             match moving::moved_to(&home)? {
                 Some(other) if goal != Some(other) => {
-                    Err(io::Error::other(format!("it was moved to {other}")))
+                    Err(io::Error::other(format!("the volume was moved to {other}")))
                 }
                 Some(_) | None => home.join(DISK_FILE).try_exists(),
             }
@@ -358,13 +359,15 @@ impl Job<'_> {
     fn folder(&self) -> Result<&str, Trouble> {
         match &self.volume.place {
             VolumePlace::Disk { datastore: _, folder } => Ok(folder),
-            VolumePlace::Nfs { .. } => Err(Trouble::Failed("it is no disk".to_owned())),
+            VolumePlace::Nfs { .. } => Err(Trouble::Failed(
+                "the volume is not a disk volume".to_owned())),
         }
     }
 
     /// Where its record has it.
     pub fn home(&self) -> Result<PathBuf, Trouble> {
-        let datastore = self.volume.datastore().ok_or_else(|| "it is no disk".to_owned())?;
+        let datastore = self.volume.datastore().ok_or_else(||
+            "the volume is not a disk volume".to_owned())?;
         Ok(self.place_on(datastore)?.1)
     }
 
@@ -379,10 +382,11 @@ impl Job<'_> {
     pub fn missing(&self) -> String {
         match self.volume.state {
             VolumeState::Planned => {
-                "it has no disk yet; start a container with it first".to_owned()
+                "the volume has no disk yet; start a container with it first".to_owned()
             }
             VolumeState::Ready | VolumeState::Removing => {
-                "its disk is missing; is its datastore complete?".to_owned()
+                "the volume's disk is missing; check that its datastore is mounted and \
+                 intact".to_owned()
             }
         }
     }

@@ -69,7 +69,8 @@ pub async fn run(
         if is_due && (sightings.is_empty() || tell(sightings.clone())) {
             for new in sightings.iter().filter(|sighting| !told.contains(*sighting)) {
                 let Sighting { host, datastore, lease, fence, obeyed } = new;
-                tracing::info!(%host, %datastore, ?lease, ?fence, obeyed, "lease of another host");
+                tracing::info!(%host, %datastore, ?lease, ?fence, obeyed,
+                    "observed another host's lease");
             }
             (told, told_at) = (sightings, now);
         }
@@ -139,14 +140,14 @@ impl Witness {
         let Some(lease) = self.leases.get_mut(&answer.key) else { return };
         let (host, datastore) = answer.key;
         if let Some(fence) = answer.written {
-            tracing::warn!(%host, %datastore, %fence, "fence is written");
+            tracing::warn!(%host, %datastore, %fence, "fence written");
             self.metrics.fences_written.inc();
             lease.written = Some(fence);
         }
         if let Some(trouble) = &answer.trouble {
             self.metrics.witness_failures.inc();
             if lease.trouble.as_ref() != Some(trouble) {
-                tracing::error!(%host, %datastore, trouble, "cannot bear witness");
+                tracing::error!(%host, %datastore, trouble, "cannot act as witness");
             }
         }
         lease.judge.read(answer.began, answer.ended, lease.written, answer.reading);
@@ -197,7 +198,8 @@ fn start(key: Key, answers: mpsc::Sender<Answer>) -> Option<SyncSender<Errand>> 
         }
     };
     let started = std::thread::Builder::new().name("witness".to_owned()).spawn(work);
-    started.inspect_err(|error| tracing::error!(%error, "no thread to read a lease")).ok()?;
+    started.inspect_err(|error| tracing::error!(%error,
+        "cannot start a thread to read a lease")).ok()?;
     Some(errands)
 }
 
@@ -206,12 +208,12 @@ fn look(key: Key, Errand { datastore, fence }: &Errand) -> Answer {
     if let Some(fence) = fence {
         match fences::write(&fences::directory(&datastore.path, host), fence) {
             Ok(()) => written = Some(fence.number),
-            Err(error) => trouble = Some(format!("fence {} is not written: {error}", fence.number)),
+            Err(error) => trouble = Some(format!("cannot write fence {}: {error}", fence.number)),
         }
     }
     let began = since_boot_ms();
     let lease = lease::read(&datastore.lease(host)).unwrap_or_else(|error| {
-        trouble = Some(format!("lease cannot be read: {error}"));
+        trouble = Some(format!("cannot read the lease: {error}"));
         None
     });
     let reading = lease.filter(|lease| lease.host == host).map(|lease| Reading {

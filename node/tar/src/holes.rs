@@ -9,7 +9,7 @@ impl<R: Read> TarStream<R> {
     /// The map of an old GNU header: four parts in it, the rest in blocks behind it.
     pub(super) fn old_map(&mut self, header: &Header) -> Result<(), TarError> {
         let bytes = &header.0;
-        let wrong = || self.field("map of holes");
+        let wrong = || self.field("sparse map");
         let number = |field: &[u8]| u64::try_from(number(field)?).ok();
         let read = |block: &[u8]| -> Option<Vec<u64>> {
             let parts = block.chunks(24).take_while(|part| part[0] != 0);
@@ -28,9 +28,9 @@ impl<R: Read> TarStream<R> {
                 }
             }
             self.position += BLOCK;
-            numbers.extend(read(&block[..504]).ok_or_else(|| self.field("map of holes"))?);
+            numbers.extend(read(&block[..504]).ok_or_else(|| self.field("sparse map"))?);
             if numbers.len() > MAP_MAX {
-                return Err(self.field("map of holes"));
+                return Err(self.field("sparse map"));
             }
             more = block[504] != 0;
         }
@@ -56,7 +56,7 @@ impl<R: Read> TarStream<R> {
                 }
                 let text = std::str::from_utf8(&digits).ok();
                 let number = text.and_then(|text| text.parse().ok());
-                numbers.push(number.ok_or_else(|| self.field("map of holes"))?);
+                numbers.push(number.ok_or_else(|| self.field("sparse map"))?);
                 digits.clear();
                 let wanted = numbers[0].saturating_mul(2).saturating_add(1);
                 if numbers.len() as u64 == wanted {
@@ -64,7 +64,7 @@ impl<R: Read> TarStream<R> {
                 }
             }
             if digits.len() > 20 || numbers.len() > MAP_MAX {
-                return Err(self.field("map of holes"));
+                return Err(self.field("sparse map"));
             }
         }
     }
@@ -74,7 +74,7 @@ impl<R: Read> TarStream<R> {
             // Some writers end the map with an empty part at the end of the file.
             Sparse::new(parts.into_iter().filter(|part| part.1 > 0).collect(), size, self.data_left)
         });
-        self.sparse = Some(sparse.ok_or_else(|| self.field("map of holes"))?);
+        self.sparse = Some(sparse.ok_or_else(|| self.field("sparse map"))?);
         Ok(())
     }
 }

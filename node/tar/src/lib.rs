@@ -33,7 +33,7 @@ const MAP_MAX: usize = 1 << 20;
 /// Why a stream is not a tar that can be read.
 #[derive(Debug, thiserror::Error)]
 pub enum TarError {
-    #[error("tar is cut off after {0} bytes")]
+    #[error("tar is truncated after {0} bytes")]
     Truncated(u64),
     #[error("tar is damaged: header at byte {0} has a wrong checksum")]
     Checksum(u64),
@@ -41,7 +41,7 @@ pub enum TarError {
     Field { what: &'static str, offset: u64 },
     #[error("the entry at byte {0} of the tar has an extended attribute of more than 64 KiB")]
     Attribute(u64),
-    #[error("tar holds `{path}` in a form that is not supported: {form}")]
+    #[error("tar entry `{path}` has an unsupported format: {form}")]
     Unsupported { path: String, form: String },
     #[error("cannot read the tar")]
     Io(#[source] io::Error),

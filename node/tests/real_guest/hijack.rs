@@ -276,5 +276,5 @@ async fn what_a_hijacked_hypervisor_writes_into_its_disk_leads_to_no_other_file(
     std::fs::File::options().write(true).open(&delta).unwrap().write_all_at(&[4], 79).unwrap();
     let handle = host.start(&host.settings(3, &["true"]));
     let exit = host.ended(&handle).await;
-    assert!(exit.error.contains("names another file for its data"), "{}", exit.error);
+    assert!(exit.error.contains("refers to an external data file"), "{}", exit.error);
 }

@@ -368,7 +368,7 @@ async fn a_hypervisor_that_was_killed_is_told_as_lost() {
     assert!(Command::new("kill").args(["-9", pid]).status().unwrap().success());
     let exit = host.ended(&handle).await;
     assert_eq!(exit.code, 255);
-    assert!(exit.error.starts_with("machine ended without telling"), "{}", exit.error);
+    assert!(exit.error.starts_with("the VM stopped without an exit status"), "{}", exit.error);
 }
 
 #[actix_rt::test]
@@ -442,8 +442,8 @@ async fn a_numa_node_that_is_not_there_is_told_with_what_to_do() {
     let handle = host.start(&settings);
     let exit = host.ended(&handle).await;
     assert_eq!(exit.code, 128);
-    assert!(exit.error.contains("no node 64000 here"), "{}", exit.error);
-    assert!(exit.error.contains("start it again"), "{}", exit.error);
+    assert!(exit.error.contains("no NUMA node 64000"), "{}", exit.error);
+    assert!(exit.error.contains("start the container again"), "{}", exit.error);
 }
 
 #[actix_rt::test]
@@ -477,5 +477,5 @@ async fn shares_become_the_weight_of_a_control_group_that_goes_with_its_containe
     let mut host = Host::new().await;
     let handle = host.start(&settings);
     let exit = host.ended(&handle).await;
-    assert!(exit.error.contains("cannot be weighed"), "{}", exit.error);
+    assert!(exit.error.contains("cannot enforce CPU or memory shares"), "{}", exit.error);
 }

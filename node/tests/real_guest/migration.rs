@@ -216,7 +216,7 @@ async fn whatever_goes_wrong_in_a_migration_one_machine_goes_on() {
     pair.order.cancelled = true;
     pair.run().migrate(Some(pair.migration(Side::Source)));
     pass_on(&mut ends, |_| false).await;
-    assert_eq!(pair.stayed().await, "it was cancelled");
+    assert_eq!(pair.stayed().await, "the migration was cancelled");
     pair.check_that_it_answers("cancelled").await;
 
     let mut ends = pair.begin(slow).await;
@@ -224,7 +224,7 @@ async fn whatever_goes_wrong_in_a_migration_one_machine_goes_on() {
     let pid = hypervisor_of(&pair.target.settings).to_string();
     assert!(Command::new("kill").args(["-9", &pid]).status().unwrap().success());
     pass_on(&mut ends, |_| false).await;
-    assert!(pair.stayed().await.starts_with("the target's machine ended"));
+    assert!(pair.stayed().await.starts_with("the target VM stopped"));
     pair.check_that_it_answers("killed").await;
 
     // The source is halted and has let go of its disks; the target has all, and never hears that.

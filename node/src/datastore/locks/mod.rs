@@ -70,7 +70,7 @@ pub fn probe(
             }
         };
         if let Err(error) = std::thread::Builder::new().name("locks".to_owned()).spawn(work) {
-            tracing::warn!(datastore = options.name, %error, "locks are not probed");
+            tracing::warn!(datastore = options.name, %error, "cannot start the lock probe");
         }
     }
     found
@@ -112,7 +112,7 @@ impl Prober {
         let tested = Datastore::find(&self.options).map_err(io::Error::other);
         if let Err(error) = tested.and_then(|datastore| self.test(&datastore, clock)) {
             // The registrar says what is wrong with a datastore.
-            tracing::debug!(datastore = self.options.name, %error, "locks could not be tested");
+            tracing::debug!(datastore = self.options.name, %error, "cannot test file locks");
             self.trials.clear();
         }
     }
@@ -147,14 +147,16 @@ impl Prober {
         let datastore = &self.options.name;
         match verdict {
             Verdict::Hold if self.found.hold.replace(true) != Some(true) => {
-                tracing::info!(datastore, %host, "locks hold across hosts");
+                tracing::info!(datastore, %host, "file locks work across hosts");
             }
             Verdict::Broken if self.found.hold.replace(false) != Some(false) => {
-                tracing::error!(datastore, %host, "the lock of another host does not hold here");
+                tracing::error!(datastore, %host,
+                    "a file lock of another host is not enforced on this host");
             }
             Verdict::Hold | Verdict::Broken => {}
             Verdict::Retained { seconds } => {
-                tracing::warn!(datastore, %host, seconds, "the lock of a lost host was kept so long");
+                tracing::warn!(datastore, %host, seconds,
+                    "measured how long the datastore retains a lost host's lock");
                 let longest = retention(store);
                 self.found.retention_seconds = longest.max(Some(seconds));
                 if longest < Some(seconds) {

@@ -46,7 +46,8 @@ impl Cables {
             Uplink::None => Ok((Wire::None, Vec::new())),
             Uplink::User => Ok((Wire::User, Vec::new())),
             Uplink::Switch => {
-                self.lay(run_directory).map_err(LaunchError::io("lay a cable in", run_directory))
+                self.lay(run_directory).map_err(LaunchError::io(
+                    "create the NIC socket in", run_directory))
             }
         }
     }
@@ -133,7 +134,7 @@ pub fn sweep(cables: &Path, left: &BTreeSet<String>) {
 fn remove(socket: &Path) {
     match fs::remove_file(socket) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
-            tracing::warn!(socket = %socket.display(), %error, "cannot remove the end of a cable");
+            tracing::warn!(socket = %socket.display(), %error, "cannot remove a NIC socket");
         }
         Ok(()) | Err(_) => {}
     }

@@ -54,7 +54,7 @@ pub async fn make(
         return Ok(());
     }
     let blanks = datastore.join("blanks");
-    tokio::fs::create_dir_all(&blanks).await.map_err(LaunchError::io("make directory", &blanks))?;
+    tokio::fs::create_dir_all(&blanks).await.map_err(LaunchError::io("create directory", &blanks))?;
     let template = blanks.join(format!("delta-{}.qcow2", size.0));
     if !exists(&template).await? {
         make_template(makers, &blanks, &template, size).await?;
@@ -118,7 +118,7 @@ pub async fn tidy(path: &Path, made: Result<(), LaunchError>) -> Result<(), Laun
     let target = path.to_owned();
     let tidy = move || {
         if let Err(error) = remove_begun(&target) {
-            tracing::warn!(disk = %target.display(), %error, "something half made may be left");
+            tracing::warn!(disk = %target.display(), %error, "cannot remove a partly created disk");
         }
         Ok(())
     };
@@ -179,7 +179,7 @@ async fn format(makers: &Makers, path: &Path, size: Bytes, label: &str) -> Resul
     let listing = program::output(debugfs, "e2fsprogs", words).await?;
     let listing = String::from_utf8_lossy(&listing);
     if listing.contains("lost+found") || !listing.contains("..") {
-        let last_words = format!("it left a new file system with: {}", listing.trim());
+        let last_words = format!("the new file system has unexpected contents: {}", listing.trim());
         return Err(LaunchError::ProgramFailed { program: "debugfs".to_owned(), last_words });
     }
     from_raw(&makers.image_tool, &raw.path, path).await
@@ -239,7 +239,7 @@ fn is_there(path: &Path) -> Result<bool, LaunchError> {
     match std::fs::metadata(path) {
         Ok(metadata) => Ok(metadata.len() > 0),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(false),
-        Err(error) => Err(LaunchError::io("look at", path)(error)),
+        Err(error) => Err(LaunchError::io("access", path)(error)),
     }
 }
 

@@ -29,7 +29,7 @@ pub async fn probe(program: &Path, accelerator: Accelerator) -> Result<GuestCpu,
     let mut all = answers.map_while(Result::ok).map(|one| one["return"]["model"]["props"].clone());
     let properties = all.find(Value::is_object).ok_or_else(|| LaunchError::ProgramFailed {
         program: program.display().to_string(),
-        last_words: format!("it lists no CPU features: {}", program::last_lines(&output, 3)),
+        last_words: format!("QEMU reported no CPU features: {}", program::last_lines(&output, 3)),
     })?;
     // Under TCG a guest sees the vendor of its CPU model.
     let vendor = properties["vendor"].as_str().filter(|_| is_kvm).map(str::to_owned);

@@ -187,7 +187,7 @@ fn try_parting(null_mount: Option<CString>) -> io::Result<()> {
     let all = APART.union(UnshareFlags::NEWNET);
     let tried = std::thread::spawn(move || part(all, null_mount.as_deref())).join();
     tried.unwrap_or(Err(rustix::io::Errno::IO)).map_err(|error| {
-        io::Error::other(format!("cannot make namespaces, which needs CAP_SYS_ADMIN: {error}"))
+        io::Error::other(format!("cannot create namespaces, which requires CAP_SYS_ADMIN: {error}"))
     })
 }
 
@@ -210,14 +210,15 @@ fn build(run_directory: &Path) -> io::Result<(PathBuf, Option<CString>)> {
     }
     let users = fs::read_to_string("/proc/self/uid_map")?;
     if !has_users(&users) {
-        return Err(io::Error::other("this user namespace lacks users to run them as"));
+        return Err(io::Error::other(
+            "this user namespace does not map the user ids that QEMU runs as"));
     }
     let needed = CapabilitySet::SYS_CHROOT | CapabilitySet::SETUID | CapabilitySet::SETGID;
     if !capabilities(None)?.effective.contains(needed) {
         return Err(io::Error::other("the node lacks CAP_SYS_CHROOT, CAP_SETUID or CAP_SETGID"));
     }
     let root = run_directory.join("jail");
-    let failed = |error| io::Error::other(format!("cannot make {}: {error}", root.display()));
+    let failed = |error| io::Error::other(format!("cannot create {}: {error}", root.display()));
     for directory in ["", "dev", "etc"].map(|name| root.join(name)) {
         fs::create_dir_all(&directory)
             .and_then(|()| readable(&directory, 0o755))

@@ -64,7 +64,7 @@ impl Copying {
         let kvm = monitor.execute("query-kvm", Value::Null).await?;
         let version = monitor.execute("query-version", Value::Null).await?;
         let version = version["qemu"]["major"].as_u64();
-        let version = version.ok_or_else(|| malformed("a version without a number"))?;
+        let version = version.ok_or_else(|| malformed("missing version number"))?;
         Ok(Copying::of(kvm["enabled"] != true, version))
     }
 }
@@ -121,7 +121,7 @@ impl Mobile for QemuVm {
         let monitor = self.monitor().await?;
         let status = monitor.status().await?;
         if status != "running" {
-            return Err(refused("migrate", format!("the machine is in state {status}")));
+            return Err(refused("migrate", format!("the VM is in state {status}")));
         }
         let ((ours, lend), copying) = (socket()?, Copying::ask(&monitor).await?);
         // With none it does not look for what was written before all else is out, and halts then.
@@ -199,7 +199,8 @@ impl Mobile for QemuVm {
                 Some(_) => drop(monitor.execute("migrate_cancel", Value::Null).await?),
             }
             if Instant::now() >= until {
-                return Err(refused("migrate_cancel", "its migration does not end".to_owned()));
+                return Err(refused("migrate_cancel",
+                    "timed out waiting for the migration to stop".to_owned()));
             }
             tokio::time::sleep(SETTLE_RETRY).await;
         }

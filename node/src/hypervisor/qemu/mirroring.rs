@@ -239,6 +239,6 @@ fn name(position: usize) -> String {
 }
 
 fn broke_off(error: Option<String>) -> MonitorError {
-    let reason = error.unwrap_or_else(|| "the copy is not complete".to_owned());
+    let reason = error.unwrap_or_else(|| "the disk copy is incomplete".to_owned());
     MonitorError::Refused { command: MIRROR.to_owned(), reason }
 }

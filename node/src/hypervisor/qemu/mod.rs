@@ -164,7 +164,8 @@ impl Qemu {
         let own = self.cpu.level;
         let needed = CpuLevel::named(berth_model::cpu::split_flags(&plan.cpu_model).0);
         if let Some(needed) = needed.filter(|needed| *needed > own) {
-            let last_words = format!("the guest's CPU is {needed}, and this host has only {own}");
+            let last_words = format!(
+                "the guest needs CPU level {needed}, but this host supports only {own}");
             return Err(LaunchError::NotStarted { last_words });
         }
         let volumes = plan.volumes.iter().map(VolumeDisk::path);
@@ -175,7 +176,7 @@ impl Qemu {
             open_disk::link_spool(&plan.datastore, &plan.run_directory).await?;
         }
         let written = self.jail.refresh();
-        written.map_err(LaunchError::io("write into the jail of", &plan.run_directory))?;
+        written.map_err(LaunchError::io("write to the jail of", &plan.run_directory))?;
         let uplink = Uplink::of(&plan.network);
         let binding = Binding::to(&plan.numa)?;
         let overhead = crate::facts::overhead(machine.accelerator);
@@ -317,7 +318,7 @@ impl Hypervisor for Qemu {
         require_base(plan).await?;
         let machine = Machine { machine_type: machine_type.to_owned(), ..self.machine.clone() };
         let marked = migration::mark_awaiting(&plan.run_directory);
-        marked.map_err(LaunchError::io("write into", &plan.run_directory))?;
+        marked.map_err(LaunchError::io("write to", &plan.run_directory))?;
         let vm = self.begin(&machine, plan, Beginning::Arrival { balloon }).await?;
         match async { migration::listen(&vm.monitor().await?).await }.await {
             Ok(state) => Ok(Awaiting { machine: Arc::new(vm), state }),
@@ -335,7 +336,7 @@ impl Hypervisor for Qemu {
         name: &str,
     ) -> Result<Option<Arc<dyn RunningVm>>, LaunchError> {
         let found = process::find(run_directory, name)
-            .map_err(LaunchError::io("look for the hypervisor of", run_directory))?;
+            .map_err(LaunchError::io("find the hypervisor of", run_directory))?;
         let Some(process) = found else {
             confinement::forget(run_directory).await;
             return Ok(None);
@@ -352,7 +353,8 @@ impl Hypervisor for Qemu {
             // Frozen, perhaps: it holds the disk all the same, and can still be killed.
             Err(error) => {
                 let pid = process.pid();
-                tracing::warn!(pid, %error, "a hypervisor of an earlier node does not answer");
+                tracing::warn!(pid, %error,
+                    "a hypervisor from a previous node process is not responding");
                 None
             }
         };
@@ -426,7 +428,7 @@ async fn newest_q35(program: &Path) -> Result<String, LaunchError> {
     let said = String::from_utf8_lossy(&said);
     alias_of_q35(&said).ok_or_else(|| LaunchError::ProgramFailed {
         program: program.display().to_string(),
-        last_words: "it knows no machine type q35".to_owned(),
+        last_words: "machine type q35 is not supported".to_owned(),
     })
 }
 

@@ -67,12 +67,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Client<S> {
         let mut greeting = [0; 18];
         client.stream.read_exact(&mut greeting).await?;
         if greeting[..16] != GREETING {
-            return Err(broken("its greeting"));
+            return Err(broken("greeting"));
         }
         client.stream.write_u32(CLIENT_FLAGS).await?;
         client.option(STRUCTURED_REPLIES, &[]).await?;
         if client.reply(STRUCTURED_REPLIES).await?.0 != ACKNOWLEDGED {
-            return Err(broken("structured replies"));
+            return Err(broken("structured reply negotiation"));
         }
         let name = [&length(export.len())?[..], export.as_bytes()].concat();
         if let Some(bitmap) = bitmap {
@@ -96,7 +96,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Client<S> {
         let (magic, to) = (self.stream.read_u64().await?, self.stream.read_u32().await?);
         let (kind, length) = (self.stream.read_u32().await?, self.stream.read_u32().await?);
         if magic != OPTION_REPLY || to != option || length > REPLY_MAX {
-            return Err(broken("a reply to an option"));
+            return Err(broken("option reply"));
         }
         let mut data = vec![0; length as usize];
         self.stream.read_exact(&mut data).await?;
@@ -106,13 +106,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Client<S> {
     /// The number that the bitmap has in answers.
     async fn context(&mut self, query: &str) -> io::Result<u32> {
         let (CONTEXT, data) = self.reply(SET_CONTEXT).await? else {
-            return Err(broken("the bitmap"));
+            return Err(broken("dirty bitmap reply"));
         };
         let number = data.first_chunk().filter(|_| data[4..] == *query.as_bytes());
-        let number = number.ok_or_else(|| broken("the bitmap"))?;
+        let number = number.ok_or_else(|| broken("dirty bitmap reply"))?;
         match self.reply(SET_CONTEXT).await? {
             (ACKNOWLEDGED, _) => Ok(u32::from_be_bytes(*number)),
-            _ => Err(broken("the bitmap")),
+            _ => Err(broken("dirty bitmap reply")),
         }
     }
 
@@ -125,11 +125,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Client<S> {
                     size = data[2..].first_chunk().map(|size| Bytes(u64::from_be_bytes(*size)));
                 }
                 (INFO, _) => {}
-                _ => return Err(broken("the export")),
+                _ => return Err(broken("export reply")),
             }
         }
         let sane = |size: &Bytes| *size <= berth_model::volume::SIZE_MAX;
-        size.filter(sane).ok_or_else(|| broken("the disk's size"))
+        size.filter(sane).ok_or_else(|| broken("disk size"))
     }
 
     async fn request(&mut self, command: u16, range: &Range<u64>) -> io::Result<()> {
@@ -152,7 +152,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Client<S> {
         let (flags, kind) = (self.stream.read_u16().await?, self.stream.read_u16().await?);
         let (request, length) = (self.stream.read_u64().await?, self.stream.read_u32().await?);
         if magic != CHUNK || request != self.requests {
-            return Err(broken("an answer"));
+            return Err(broken("reply header"));
         }
         Ok(Chunk { last: flags & LAST != 0, kind, length })
     }
@@ -167,7 +167,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Client<S> {
                     let (at, length) = (self.stream.read_u64().await?, chunk.length as usize - 8);
                     let at = at.checked_sub(start).and_then(|at| usize::try_from(at).ok());
                     let part = at.and_then(|at| buffer.get_mut(at..at.checked_add(length)?));
-                    let part = part.ok_or_else(|| broken("where data lies"))?;
+                    let part = part.ok_or_else(|| broken("data offset"))?;
                     self.stream.read_exact(part).await?;
                 }
                 (HOLE, 12) => {
@@ -195,7 +195,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Client<S> {
                 (NOTHING, 0) => {}
                 (EXTENTS, length @ 12..) if length % 8 == 4 => {
                     if Some(self.stream.read_u32().await?) != self.context {
-                        return Err(broken("the bitmap"));
+                        return Err(broken("dirty bitmap reply"));
                     }
                     for _ in 0..length / 8 {
                         let extent = u64::from(self.stream.read_u32().await?);
@@ -239,7 +239,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Shown for Client<S> {
             let asked = known..self.size.0.min(known + STATUS_MAX);
             let until = self.status(asked, &mut dirty).await?;
             if until == known {
-                return Err(broken("what changed"));
+                return Err(broken("block status reply"));
             }
             known = until;
         }
@@ -264,14 +264,14 @@ fn length(length: usize) -> io::Result<[u8; 4]> {
 }
 
 fn broken(what: &str) -> io::Error {
-    let text = format!("the hypervisor does not show {what} as it should");
+    let text = format!("the hypervisor sent an invalid NBD {what}");
     io::Error::new(io::ErrorKind::InvalidData, text)
 }
 
 /// An error, or what is no answer to what was asked.
 fn refused(chunk: &Chunk) -> io::Error {
     let kind = chunk.kind;
-    io::Error::other(format!("the hypervisor cannot read the disk (answer {kind:#x})"))
+    io::Error::other(format!("the hypervisor cannot read the disk (NBD reply type {kind:#x})"))
 }
 
 /// A guest may have taken its hypervisor over.

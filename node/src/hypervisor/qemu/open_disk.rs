@@ -127,7 +127,7 @@ impl OpenDisk for QemuDisk {
         tell: &(dyn Fn(Bytes, Bytes) + Send + Sync),
     ) -> Result<(), LaunchError> {
         let Process::Machine { image_tool } = &self.process else {
-            let reason = "no guest has the disk, so its file can be copied".to_owned();
+            let reason = "the disk is not attached to a VM, so it cannot be mirrored".to_owned();
             let command = MIRROR.to_owned();
             return Err(LaunchError::Monitor(MonitorError::Refused { command, reason }));
         };
@@ -135,7 +135,8 @@ impl OpenDisk for QemuDisk {
         let copy = node.copy(&self.serial);
         new_disk(image_tool, target, node.size).await?;
         crate::keeper::mirror_begins(&self.run_directory, &self.serial, target)
-            .map_err(LaunchError::io("tell the keeper in", &self.run_directory))?;
+            .map_err(LaunchError::io(
+                "record the mirror target for the keeper in", &self.run_directory))?;
         let (file, direct) = direct::open(target, true).await?;
         let begin = async {
             let path = self.monitor.give(&copy, file).await?;
@@ -353,7 +354,7 @@ impl QemuDisk {
 pub async fn unstall(monitor: &Monitor) -> Result<(), MonitorError> {
     let shown = block_node::all_shown(monitor).await?;
     for serial in &shown {
-        tracing::warn!(disk = %serial, "a backup is broken off, for its machine could not write");
+        tracing::warn!(disk = %serial, "aborted a backup because the VM could not write");
         block_node::end(monitor, &block_node::shown(serial)).await?;
     }
     monitor.execute("cont", Value::Null).await?;
@@ -368,7 +369,7 @@ pub async fn unstall(monitor: &Monitor) -> Result<(), MonitorError> {
 pub async fn link_spool(datastore: &Path, run_directory: &Path) -> Result<(), LaunchError> {
     let (spool, link) = (datastore.join("spool"), run_directory.join(SPOOL));
     let made = tokio::fs::create_dir_all(&spool).await;
-    made.map_err(LaunchError::io("make directory", &spool))?;
+    made.map_err(LaunchError::io("create directory", &spool))?;
     match tokio::fs::symlink(&spool, &link).await {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
             Err(LaunchError::io("make", &link)(error))
@@ -390,6 +391,6 @@ async fn new_disk(image_tool: &Path, path: &Path, size: Bytes) -> Result<File, L
 }
 
 fn broke_off(error: Option<String>) -> MonitorError {
-    let reason = error.unwrap_or_else(|| "the copy is not complete".to_owned());
+    let reason = error.unwrap_or_else(|| "the disk copy is incomplete".to_owned());
     MonitorError::Refused { command: MIRROR.to_owned(), reason }
 }

@@ -94,7 +94,8 @@ pub async fn accelerator(
             let finding = Finding::next(before, grounds, works);
             if let Err(error) = keep(&file, &finding) {
                 // It costs a few seconds at the next start, no more.
-                tracing::warn!(file = %file.display(), %error, "cannot keep what the probe found");
+                tracing::warn!(file = %file.display(), %error,
+                    "cannot cache the result of the KVM probe");
             }
             finding.accelerator
         }
@@ -102,8 +103,8 @@ pub async fn accelerator(
     if accelerator == Accelerator::Tcg {
         tracing::warn!(
             file = %file.display(),
-            "no guest came up under KVM here, so guests are translated, which is much slower; to have it \
-             tried again, delete the file and restart the node, or set `accelerator = \"kvm\"`"
+            "the test guest did not boot under KVM, so guests run under TCG, which is much slower; \
+             to probe again, delete the file and restart the node, or set `accelerator = \"kvm\"`"
         );
     }
     accelerator
@@ -132,7 +133,8 @@ async fn boots_under_kvm(options: &QemuOptions, machine: &Machine, jail: &Jail) 
     };
     let works = answered.await.is_some();
     if let Err(error) = std::fs::remove_dir_all(&run_directory) {
-        tracing::warn!(directory = %run_directory.display(), %error, "cannot remove");
+        tracing::warn!(directory = %run_directory.display(), %error,
+            "cannot remove the directory of the KVM probe");
     }
     works
 }

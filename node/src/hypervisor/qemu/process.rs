@@ -261,7 +261,7 @@ impl Process {
     /// It leaves the processors to whatever somebody waits for.
     pub fn yield_processors(&self) {
         if let Err(error) = self.be_nice(YIELDING) {
-            tracing::debug!(pid = self.pid, %error, "a spare hypervisor disturbs others");
+            tracing::debug!(pid = self.pid, %error, "cannot lower the priority of a spare VM");
         }
     }
 
@@ -304,7 +304,7 @@ impl Process {
     /// Where the host's memory runs out it makes way for all others, until it matters.
     pub fn give_way(&self) {
         if let Err(error) = fs::write(oom_score(self.pid), FIRST_TO_GO) {
-            tracing::debug!(pid = self.pid, %error, "a spare hypervisor is as dear as others");
+            tracing::debug!(pid = self.pid, %error, "cannot raise the OOM score of a spare VM");
         }
     }
 

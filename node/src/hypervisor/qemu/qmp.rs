@@ -196,7 +196,7 @@ impl Monitor {
             Ok(Ok(status)) if *status == wanted => Ok(()),
             Ok(Ok(_)) => Err(MonitorError::Refused {
                 command: "migrate".to_owned(),
-                reason: "the machine's state could not be moved".to_owned(),
+                reason: "the transfer of the VM's state failed".to_owned(),
             }),
         }
     }
@@ -387,7 +387,7 @@ impl<R: AsyncRead + Unpin> Lines<R> {
         while self.line.last() != Some(&b'\n') {
             let room = LINE_MAX.saturating_sub(self.line.len() as u64);
             if room == 0 {
-                return Err(malformed("a line without end"));
+                return Err(malformed("unterminated line"));
             }
             let mut limited = (&mut self.read).take(room);
             let count =

@@ -85,7 +85,7 @@ impl QemuVm {
     /// Tells it to end in order, and does not wait for that.
     pub fn dismiss(&self) {
         if let Err(error) = self.process.signal(Signal::TERM) {
-            tracing::error!(pid = self.process.pid(), %error, "cannot end the hypervisor");
+            tracing::error!(pid = self.process.pid(), %error, "cannot stop the hypervisor");
         }
     }
 
@@ -143,7 +143,7 @@ impl RunningVm for QemuVm {
     async fn cut_power(&self) {
         if let Err(error) = self.process.signal(Signal::KILL) {
             let pid = self.process.pid();
-            tracing::error!(pid, %error, "cannot kill the hypervisor; it still runs");
+            tracing::error!(pid, %error, "cannot kill the hypervisor; it is still running");
         }
     }
 

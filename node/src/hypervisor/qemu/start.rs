@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// How a start says that its process could not be held on processors.
-const NOT_HELD: &str = "its process cannot be held on the processors of its nodes";
+const NOT_HELD: &str = "the process cannot be pinned to the CPUs of its NUMA nodes";
 
 /// Starts QEMU in `run_directory` and waits until its monitor answers; else nothing is left running. `files` are as
 /// in [`start`].
@@ -90,7 +90,7 @@ pub(super) async fn go_on(monitor: &Monitor) {
     if monitor.status().await.is_ok_and(|status| status == "paused")
         && let Err(error) = monitor.execute("cont", serde_json::Value::Null).await
     {
-        tracing::warn!(%error, "a machine of an earlier node does not go on");
+        tracing::warn!(%error, "cannot resume a VM from a previous node process");
     }
 }
 
@@ -159,10 +159,10 @@ fn not_spawned(error: SpawnError, program: &Path, run_directory: &Path) -> Launc
             LaunchError::NotStarted { last_words: format!("{NOT_HELD}: {error}") }
         }
         SpawnError::Join(error) => LaunchError::NotStarted {
-            last_words: format!("it cannot be put into its control group: {error}"),
+            last_words: format!("cannot join the control group: {error}"),
         },
         SpawnError::Part(error) => LaunchError::NotStarted {
-            last_words: format!("it cannot be given namespaces of its own: {error}"),
+            last_words: format!("cannot create namespaces: {error}"),
         },
     }
 }

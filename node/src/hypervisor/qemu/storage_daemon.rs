@@ -56,7 +56,7 @@ pub async fn open(
     let name = disk.volume.id.to_string();
     let directory = directories(options.run_directory()).join(&name);
     let left = process::find(&directory, &name);
-    if left.map_err(LaunchError::io("look into", &directory))?.is_some() {
+    if left.map_err(LaunchError::io("inspect", &directory))?.is_some() {
         return Err(LaunchError::DiskInUse(disk.path()));
     }
     remove(&directory);
@@ -97,7 +97,7 @@ pub async fn sweep(run_directory: &Path) {
             Ok(None) => {}
             Err(error) => {
                 let directory = directory.display();
-                tracing::warn!(%directory, %error, "cannot end who has a disk open");
+                tracing::warn!(%directory, %error, "cannot stop an orphaned storage daemon");
             }
         }
         confinement::forget(&directory).await;
@@ -113,7 +113,7 @@ fn remove(directory: &Path) {
     match fs::remove_dir_all(directory) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
             let directory = directory.display();
-            tracing::warn!(%directory, %error, "cannot remove what is left of an open disk");
+            tracing::warn!(%directory, %error, "cannot remove the directory of a storage daemon");
         }
         Ok(()) | Err(_) => {}
     }

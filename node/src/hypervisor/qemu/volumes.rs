@@ -57,7 +57,7 @@ async fn fill(makers: &Makers, disk: &VolumeDisk, path: &Path) -> Result<(), Lau
     // Of `<datastore>/volumes/<folder>/<id>`.
     let datastore = disk.directory.ancestors().nth(3).unwrap_or(&disk.directory);
     let blanks = datastore.join("blanks");
-    tokio::fs::create_dir_all(&blanks).await.map_err(LaunchError::io("make directory", &blanks))?;
+    tokio::fs::create_dir_all(&blanks).await.map_err(LaunchError::io("create directory", &blanks))?;
     // Earlier releases made `volume-<bytes>.qcow2`, which has a `lost+found`.
     let blank = blanks.join(format!("empty-{LABEL}-{}.qcow2", size.0));
     if !delta::exists(&blank).await? {

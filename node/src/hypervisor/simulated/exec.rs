@@ -51,7 +51,7 @@ impl Beside {
         match say {
             ToExec::Start(process) => return self.start(exec, &process),
             ToExec::Errand(_) => {
-                let text = "a script has no files".to_owned();
+                let text = "a simulated container has no files".to_owned();
                 return vec![FromExec::StartFailed(StartFailure { code: 126, text })];
             }
             ToExec::Resize { .. } => return vec![],

@@ -93,7 +93,7 @@ impl Simulated {
     fn begin(&self, plan: &LaunchPlan, awaiting: bool) -> Result<Arc<SimulatedVm>, LaunchError> {
         let script = Script::of(&plan.spec);
         if script.begins_with(Step::FailLaunch) {
-            return Err(LaunchError::NotStarted { last_words: "the script says so".to_owned() });
+            return Err(LaunchError::NotStarted { last_words: "simulated failure".to_owned() });
         }
         let (tell, ended) = watch::channel(None);
         if !awaiting {

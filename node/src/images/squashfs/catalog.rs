@@ -22,7 +22,7 @@ const SPACES: [(&[u8], u16); 3] = [(b"user.", 0), (b"trusted.", 1), (b"security.
 /// Why a tree cannot be a disk.
 #[derive(Debug, thiserror::Error)]
 pub enum CatalogError {
-    #[error("`{path}` belongs to user or group {id}, which Linux does not have")]
+    #[error("`{path}` has user or group id {id}, which is not valid on Linux")]
     Owner { path: String, id: u64 },
     #[error("the image's files belong to more than 65,535 users and groups")]
     Owners,

@@ -208,7 +208,7 @@ async fn until_start(heard: &mut ExecHeard) -> Option<StartFailure> {
             Some(FromExec::StartFailed(failure)) => return Some(failure),
             Some(FromExec::Output { .. } | FromExec::StdinCredit { .. }) => {}
             Some(FromExec::Exited(_)) | None => {
-                let text = "the container ended meanwhile".to_owned();
+                let text = "the container stopped before the exec started".to_owned();
                 return Some(StartFailure { code: 128, text });
             }
         }
@@ -292,7 +292,7 @@ pub async fn pump_input(
         };
         let untaken = match heard {
             Ok(Some(ToNode::Data(data))) if data.len() > DATA_MAX => {
-                return Err(Close::Failed("a piece of stdin is over 256 KiB".into()));
+                return Err(Close::Failed("a stdin chunk exceeds 256 KiB".into()));
             }
             Ok(Some(ToNode::Data(data))) => {
                 let mut rest = Bytes::from(data);
@@ -300,7 +300,8 @@ pub async fn pump_input(
                 written.ok_or(Close::Gone)?.err().map(|_| ToNode::Data(rest.into()))
             }
             Ok(Some(ToNode::Eof)) => stdin.close().await.err().map(|_| ToNode::Eof),
-            Ok(Some(ToNode::Request(_))) => return Err(Close::Failed("asked twice".into())),
+            Ok(Some(ToNode::Request(_))) => return Err(Close::Failed(
+                "unexpected second request on the stream".into())),
             Ok(None) | Err(_) => return Err(Close::Gone),
         };
         // Else it is over, and its output goes on to its end.

@@ -126,7 +126,8 @@ impl Coming {
         let located = locate(around, container, epoch).await;
         let Some(vm) = located.ok().and_then(|located| located.run) else { return };
         let Some(mut arrivals) = vm.arrivals(number).await else { return };
-        tracing::info!(%container, %number, running = arrivals.len(), "execs have come along");
+        tracing::info!(%container, %number, running = arrivals.len(),
+            "execs migrated with the run");
         {
             // Of an earlier stay here.
             let all = &mut *execs.0.borrow_mut();

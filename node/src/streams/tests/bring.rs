@@ -70,7 +70,7 @@ async fn a_host_that_falls_silent_is_given_up() {
     let Ok(Some(FromNode::Failed(reason))) = client.0.receive::<FromNode>().await else {
         panic!("nobody sent the image");
     };
-    assert!(reason.contains("said nothing"), "{reason}");
+    assert!(reason.contains("no data received"), "{reason}");
 }
 
 #[actix_rt::test]

@@ -117,7 +117,7 @@ async fn a_run_stays_if_its_migration_is_cancelled_out_of_time_or_impossible() {
     source.take_part(false, &run, &slow).await;
     target.take_part(false, &run, &slow).await;
     target.take_part(false, &run, &MigrationOrder { cancelled: true, ..slow }).await;
-    assert_eq!(target.stayed().await, "it was cancelled");
+    assert_eq!(target.stayed().await, "the migration was cancelled");
     // As the cell answers that.
     source.run("cat; exit 7").await;
     source.stayed().await;
@@ -125,12 +125,12 @@ async fn a_run_stays_if_its_migration_is_cancelled_out_of_time_or_impossible() {
     let late = MigrationOrder { bandwidth: SLOW, seconds: 1, ..order(2, &source, &target) };
     source.take_part(false, &run, &late).await;
     target.take_part(false, &run, &late).await;
-    assert_eq!(source.stayed().await, "it took more than 1 s");
+    assert_eq!(source.stayed().await, "the migration timed out after 1 s");
     target.stayed().await;
 
     let elsewhere = RunOrder { image_datastore: DatastoreId::from_bytes([9; 16]), ..run };
     target.take_part(false, &elsewhere, &order(3, &source, &target)).await;
-    assert!(target.stayed().await.contains("does not reach"));
+    assert!(target.stayed().await.contains("cannot reach datastore"));
     assert_eq!(source.machine.hypervisor.running(), 1);
     check_that_it_runs_on(&mut source).await;
     assert!(target.node.no_fact());

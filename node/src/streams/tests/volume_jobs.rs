@@ -112,7 +112,7 @@ async fn so_many_snapshots_of_a_series_stay_and_all_others() {
     assert_eq!(report.state, JobState::Done { note: String::new() });
     assert_eq!(names(&report), left);
     let why = failed(&host, &disk, snapshot(&nightly(4)), JobState::Cancelled).await;
-    assert_eq!(why, "it was cancelled");
+    assert_eq!(why, "the job was cancelled");
 
     let drop = VolumeWork::DropSnapshot { name: "first".to_owned() };
     assert_eq!(names(&ask(&host, &disk, drop.clone(), JobState::Cancelled).await), left);
@@ -139,7 +139,7 @@ async fn a_backup_says_what_it_followed_and_can_be_restored_elsewhere() {
     let host = Host::new().await;
     let disk = made(&host, 1);
     let first = done(&host, &disk, back_up(1)).await;
-    assert_eq!(first, "a full backup, for vault has none that it could follow");
+    assert_eq!(first, "a full backup, because vault has no backup to base it on");
     let second = done(&host, &disk, back_up(2)).await;
     assert_eq!(second, format!("16 MiB changed since {}", nightly(1)));
     let open = host.around.hypervisor.open(&disk).await.unwrap();
@@ -148,7 +148,7 @@ async fn a_backup_says_what_it_followed_and_can_be_restored_elsewhere() {
     open.hide(&marks).await.unwrap();
     open.close().await;
     let third = done(&host, &disk, back_up(3)).await;
-    assert!(third.starts_with("a full backup: since the last one the disk was not"), "{third}");
+    assert!(third.starts_with("a full backup, because the previous backup was"), "{third}");
     // What has ended is not begun anew.
     assert_eq!(done(&host, &disk, back_up(3)).await, "");
 
@@ -176,7 +176,7 @@ async fn a_backup_says_what_it_followed_and_can_be_restored_elsewhere() {
     // Any volume of the endpoint can have it deleted.
     let drop = VolumeWork::DropBackup { store, backup: backup.clone() };
     let why = failed(&host, &new, drop.clone(), JobState::Cancelled).await;
-    assert!(why.starts_with("it was cancelled"), "{why}");
+    assert!(why.starts_with("the job was cancelled"), "{why}");
     assert_eq!(done(&host, &new, drop.clone()).await, "");
     assert_eq!(failed(&host, &new, drop, GOING).await, format!("no backup {backup} in vault"));
 }
@@ -206,14 +206,14 @@ async fn a_disk_is_put_back_to_a_snapshot_that_it_has() {
     let disk = planned(&host, 1);
     let revert = |name: &str| VolumeWork::Revert { snapshot: name.to_owned() };
     let why = failed(&host, &disk, revert("first"), GOING).await;
-    assert_eq!(why, "it has no disk yet; start a container with it first");
+    assert_eq!(why, "the volume has no disk yet; start a container with it first");
     make_with_snapshot(&disk);
     for _ in 0..2 {
         assert_eq!(done(&host, &disk, revert("first")).await, "");
     }
     failed(&host, &disk, revert("second"), GOING).await;
     let why = failed(&host, &disk, revert("first"), JobState::Cancelled).await;
-    assert_eq!(why, "it was cancelled");
+    assert_eq!(why, "the job was cancelled");
     // A loss of power may have left half of one content and half of the other.
     let begun = disk.directory.join("reverting.json");
     fs::write(&begun, r#"{"format":1,"snapshot":"first"}"#).unwrap();
@@ -236,7 +236,7 @@ async fn what_is_half_way_back_to_a_snapshot_is_not_used_until_it_is_whole() {
         make_with_snapshot(&disk);
         let dies = "#!/bin/sh\n[ \"$1\" != snapshot ] || kill -9 $$\nexec qemu-img \"$@\"\n";
         replace_tool(&mut host, dies);
-        let half = "it is half way back to its snapshot first; restore it again";
+        let half = "the revert to snapshot first is incomplete; restore the volume again";
         let why = failed(&host, &disk, revert.clone(), GOING).await;
         assert!(why.contains(half), "{why}");
         host.around.image_tool = tool.clone();
@@ -258,7 +258,7 @@ async fn a_revert_that_waits_for_its_disk_can_be_cancelled() {
     let volume = at_work(&disk, revert.clone(), GOING);
     assert_eq!(carry_out(&host.around, volume, None, &work::Client::patient()).await, None);
     let why = failed(&host, &disk, revert, JobState::Cancelled).await;
-    assert_eq!(why, "it was cancelled");
+    assert_eq!(why, "the job was cancelled");
 }
 
 #[actix_rt::test]
@@ -312,11 +312,11 @@ async fn a_move_that_was_cut_short_after_any_step_goes_on_or_is_undone() {
             let error = claim(from_ref(&disk), container(1), Epoch(1)).unwrap_err();
             assert_eq!(
                 error,
-                format!("volume {} was moved a moment ago; start it again", disk.volume.name)
+                format!("volume {} was just moved; start the container again", disk.volume.name)
             );
             (&new, old)
         } else {
-            let why = "it was cancelled".to_owned();
+            let why = "the job was cancelled".to_owned();
             assert_eq!(report.state, JobState::Failed { why }, "after {steps}");
             (old, &new)
         };
@@ -345,14 +345,14 @@ async fn a_volume_moves_neither_over_another_nor_under_an_old_epoch() {
     fs::create_dir_all(&new).unwrap();
     fs::copy(disk.directory.join("volume.json"), new.join("volume.json")).unwrap();
     let why = failed(&host, &disk, VolumeWork::Move { to }, GOING).await;
-    let expected = format!("something lies at {} already; adopt or delete it", new.display());
+    let expected = format!("{} already holds a volume; adopt or delete it", new.display());
     assert_eq!(why, expected);
 
     let mut later = disk.clone();
     later.volume.epoch = Epoch(9);
     claim(from_ref(&later), container(1), Epoch(1)).unwrap();
     let why = failed(&host, &disk, VolumeWork::Move { to }, GOING).await;
-    assert!(why.contains("written under epoch"), "{why}");
+    assert!(why.contains("written under the later epoch"), "{why}");
 }
 
 #[actix_rt::test]
@@ -361,7 +361,7 @@ async fn what_is_to_end_ends_though_its_other_place_is_gone() {
     let disk = made(&host, 1);
     let gone = VolumeWork::BackUp { store: "gone".to_owned(), name: nightly(1), keep: 0 };
     for work in [VolumeWork::Move { to: DatastoreId::from_bytes([9; 16]) }, gone] {
-        assert_eq!(failed(&host, &disk, work, JobState::Cancelled).await, "it was cancelled");
+        assert_eq!(failed(&host, &disk, work, JobState::Cancelled).await, "the job was cancelled");
     }
 }
 
@@ -451,7 +451,9 @@ async fn a_volume_is_worked_on_under_the_container_that_has_it() {
 
     let moving = VolumeWork::Move { to: other.datastore.id };
     let report: JobReport = answer(begin(moving.clone(), 1).await).await;
-    let why = "its snapshots first move only while no container has it".to_owned();
+    let why = "the volume has snapshots (first), which can be moved only while no container \
+               uses it"
+        .to_owned();
     assert_eq!(report.state, JobState::Failed { why });
     let _: JobReport = answer(begin(VolumeWork::DropSnapshot { name }, 1).await).await;
     let (report, progress) = answer_with_progress::<JobReport>(begin(moving, 1).await).await;

@@ -158,7 +158,8 @@ impl Listener {
                 Err(error) if error.raw_os_error() == Some(libc::EAFNOSUPPORT) => break None,
                 // What IPv4 says counts for both.
                 Err(error) if !is_counted && address.is_ipv4() => {
-                    tracing::warn!(%error, %address, "published port is not served here yet");
+                    tracing::warn!(%error, %address,
+                        "cannot listen on a published port; will retry");
                     wires.ports_unserved.fetch_add(1, Ordering::Relaxed);
                     is_counted = true;
                 }
@@ -313,7 +314,7 @@ fn bound(address: SocketAddr, kind: SocketType) -> io::Result<OwnedFd> {
 }
 
 fn refuse<S>(_: SocketAddr) -> io::Result<S> {
-    Err(io::Error::other("the host needs it itself"))
+    Err(io::Error::other("the port is reserved for the host"))
 }
 
 /// Binds in another network namespace, if one is given: a socket stays where it was made.

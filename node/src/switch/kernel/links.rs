@@ -368,7 +368,7 @@ fn cannot(what: &'static str, interface: &str) -> impl FnOnce(Error) -> LinkTrou
 }
 
 fn telling(bridge: &str) -> impl FnOnce(Error) -> LinkTrouble + use<> {
-    cannot("tell neighbours to", bridge)
+    cannot("set neighbour entries on", bridge)
 }
 
 /// Takes this error for success.

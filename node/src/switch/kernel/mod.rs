@@ -131,11 +131,11 @@ impl Kernel {
         if has_begun || !plan.bridges.is_empty() {
             // Who leaves a bridge is guarded until it has, and who comes before it does.
             self.guard(&plan.guards, true)
-                .map_err(|error| format!("cannot guard taps: {error}"))?;
+                .map_err(|error| format!("cannot install filter rules for taps: {error}"))?;
             self.open_trunks(&plan).map_err(|error| format!("cannot open a trunk: {error}"))?;
             self.links.follow(&plan).await.map_err(|error| with_causes(&error))?;
             self.guard(&plan.guards, false)
-                .map_err(|error| format!("cannot guard taps: {error}"))?;
+                .map_err(|error| format!("cannot install filter rules for taps: {error}"))?;
         } else {
             self.links.sweep().await.map_err(|error| with_causes(&error))?;
         }
@@ -310,7 +310,7 @@ async fn work(kernel: Weak<Kernel>, news: Arc<Notify>) {
         if let Some(trouble) = &trouble
             && said.as_ref() != Some(trouble)
         {
-            tracing::warn!(trouble, "the kernel does not carry all frames yet");
+            tracing::warn!(trouble, "cannot fully configure kernel forwarding; will retry");
         }
         said = trouble;
     }
@@ -323,7 +323,7 @@ async fn read(trunk: Arc<Trunk>, number: u32, kernel: Weak<Kernel>) {
         let length = match trunk.read(&mut room).await {
             Ok(length) => length,
             Err(error) => {
-                tracing::warn!(%error, number, "trunk of a network broke");
+                tracing::warn!(%error, number, "cannot read from a network's trunk");
                 return;
             }
         };
@@ -336,8 +336,8 @@ async fn read(trunk: Arc<Trunk>, number: u32, kernel: Weak<Kernel>) {
 fn tell_of_other_rules() {
     if std::fs::read_to_string(BRIDGES_ARE_FILTERED).is_ok_and(|text| text.trim() == "1") {
         tracing::info!(
-            "iptables of this host see frames between container VMs; if they refuse them, allow \
-             them with `iptables -I FORWARD -m physdev --physdev-is-bridged -j ACCEPT`"
+            "this host's iptables rules apply to traffic between container VMs; if they drop it, \
+             allow it with `iptables -I FORWARD -m physdev --physdev-is-bridged -j ACCEPT`"
         );
     }
 }

@@ -74,7 +74,7 @@ impl Outside {
             match self.ask_one(server, query, stream).await {
                 Ok(answer) if helps(&answer) => return Some(answer),
                 Ok(answer) => helpless = Some(answer),
-                Err(error) => tracing::debug!(%server, %error, "name server does not answer"),
+                Err(error) => tracing::debug!(%server, %error, "DNS query failed"),
             }
         }
         helpless
@@ -117,12 +117,13 @@ async fn by_udp(server: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
 
 async fn by_tcp(server: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
     let invalid = |text: &str| io::Error::new(io::ErrorKind::InvalidData, text.to_owned());
-    let length = u16::try_from(query.len()).map_err(|_| invalid("question is too long"))?;
+    let length = u16::try_from(query.len()).map_err(|_| invalid("DNS query is too long"))?;
     let mut stream = TcpStream::connect(server).await?;
     stream.write_all(&[&length.to_be_bytes(), query].concat()).await?;
     let mut answer = vec![0; stream.read_u16().await?.into()];
     stream.read_exact(&mut answer).await?;
-    if answers(query, &answer) { Ok(answer) } else { Err(invalid("answer is to something else")) }
+    if answers(query, &answer) { Ok(answer) } else { Err(invalid(
+        "DNS response does not match the query")) }
 }
 
 fn answers(query: &[u8], answer: &[u8]) -> bool {

@@ -79,8 +79,10 @@ impl Uplinks {
         let mut missed = self.missed.lock().unwrap_or_else(PoisonError::into_inner);
         for Outer { uplink, .. } in networks {
             if !self.uplinks.contains_key(uplink) && missed.insert(uplink.clone()) {
-                let advice = "name it in `uplinks` of the switch, or not in `networks` of the node";
-                tracing::warn!(uplink, advice, "container VMs do not reach their network");
+                let advice = "add the uplink to the switch's `uplinks`, or remove it from the \
+                    node's `networks`";
+                tracing::warn!(uplink, advice,
+                    "unknown uplink; container VMs cannot reach their network");
             }
         }
     }
@@ -138,7 +140,8 @@ impl Uplink {
             };
             if said.as_ref() != Some(&trouble) {
                 let uplink = &self.name;
-                tracing::warn!(uplink, trouble, "network of the building is not reached yet");
+                tracing::warn!(uplink, trouble,
+                    "cannot connect to the external network; will retry");
                 said = Some(trouble);
             }
             tokio::time::sleep(PERIOD).await;
@@ -179,9 +182,9 @@ async fn open(uplink: &str, options: &UplinkOptions) -> Result<Trunk, String> {
         return Trunk::open(tap).map_err(|error| format!("cannot open tap {tap}: {error}"));
     }
     let name = tap_name(uplink);
-    let tap = Trunk::open(&name).map_err(|error| format!("cannot make tap {name}: {error}"))?;
+    let tap = Trunk::open(&name).map_err(|error| format!("cannot create tap {name}: {error}"))?;
     let links = Links::open().map_err(text)?;
-    let bridge = bridge_of(uplink, options).ok_or("it has no bridge")?;
+    let bridge = bridge_of(uplink, options).ok_or("the uplink has no bridge")?;
     for port in options.interface.as_ref().into_iter().chain([&name]) {
         links.enslave(port, &bridge).await.map_err(|error| with_causes(&error))?;
     }

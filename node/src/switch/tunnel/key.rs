@@ -25,7 +25,7 @@ pub fn load_or_make(directory: &Path) -> io::Result<StaticSecret> {
 fn read(text: &str) -> io::Result<[u8; 32]> {
     let mut key = [0; 32];
     hex::decode_to_slice(text.trim(), &mut key).map_err(|_| {
-        let text = "it is damaged; delete it, and the switch makes another one";
+        let text = "the file is damaged; delete it, and the switch generates a new key";
         io::Error::new(io::ErrorKind::InvalidData, text)
     })?;
     Ok(key)

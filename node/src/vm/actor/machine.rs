@@ -47,7 +47,8 @@ impl VmActor {
                     // What is not known to be gone may run, so nothing else is safe but to look again.
                     Err(error) => {
                         let container = settings.container;
-                        tracing::error!(%container, %error, "cannot find out what is left of a run");
+                        tracing::error!(%container, %error,
+                            "cannot determine the state of an existing run; will retry");
                         tokio::time::sleep(ADOPT_RETRY).await;
                     }
                 }
@@ -217,7 +218,7 @@ impl VmActor {
         let event = match news {
             News::Ready { kernel, agent, uptime, standing } => {
                 let container = self.settings.container;
-                tracing::info!(%container, %kernel, %agent, ?uptime, "guest agent is there");
+                tracing::info!(%container, %kernel, %agent, ?uptime, "guest agent is ready");
                 if let Standing::Exited(status) = &standing {
                     self.exited = Some(*status);
                 }
@@ -338,7 +339,7 @@ impl VmActor {
         context.spawn(self.await_log().into_actor(self).map(|whole, actor, context| {
             if !whole {
                 let (container, log) = (actor.settings.container, actor.plan.log.display());
-                tracing::warn!(%container, %log, "the end of a container's output cannot be written");
+                tracing::warn!(%container, %log, "cannot write the end of a container's output");
                 actor.event(Event::Machine(Machine::OutputLost), context);
             }
             let settings = actor.settings.clone();
@@ -363,8 +364,8 @@ impl VmActor {
         context.spawn(lost.into_actor(self).map(|is_lost, actor, context| {
             if is_lost {
                 let container = actor.settings.container;
-                tracing::error!(%container, "a disk on NFS fails with I/O errors, as after its locks \
-                    have expired; the VM is restarted");
+                tracing::error!(%container, "a disk on NFS returns I/O errors, as it does after \
+                    its locks expire; restarting the VM");
                 actor.event(Event::Machine(Machine::LostDisk), context);
             }
         }));
@@ -373,9 +374,9 @@ impl VmActor {
             if matches!(stalled, Ok(true)) {
                 let (container, directory) =
                     (actor.settings.container, actor.settings.directory.display());
-                tracing::warn!(%container, %directory, "container VM halted because its disk could \
-                    not be written; check its datastore's free space, and run `berth doctor`; it \
-                    tries again");
+                tracing::warn!(%container, %directory, "container VM paused because its disk could \
+                    not be written; retrying; check the datastore's free space and run `berth \
+                    doctor`");
                 actor.metrics.stalled();
                 // Its clock stood still.
                 actor.say(guest_link::time(), context);

@@ -119,7 +119,7 @@ impl VmActor {
         let (container, side) = (self.settings.container, part.side.name());
         let order = &part.order;
         tracing::info!(%container, number = %order.number, side, from = %order.from, to = %order.to,
-            "migration begins");
+            "migration started");
         self.migrated = Some(order.number);
         self.whereabouts.send_replace(Whereabouts::Open);
         self.ends.send_replace(false);
@@ -132,11 +132,13 @@ impl VmActor {
         let (container, number, side) = (self.settings.container, part.order.number, part.side);
         match decision {
             Decision::Moved => {
-                tracing::info!(%container, %number, side = side.name(), ?cost, "run has moved");
+                tracing::info!(%container, %number, side = side.name(), ?cost,
+                    "migration completed");
             }
             Decision::Stayed => {
                 let reason = &outcome.reason;
-                tracing::warn!(%container, %number, side = side.name(), reason, "run has stayed");
+                tracing::warn!(%container, %number, side = side.name(), reason,
+                    "migration aborted; the run stays on the source");
             }
         }
         self.metrics.migration_ended(side.name(), decision.word());
@@ -192,7 +194,8 @@ async fn find(hypervisor: &dyn Hypervisor, plan: &LaunchPlan) -> Option<Arc<dyn 
             Ok(machine) => return machine,
             Err(error) => {
                 let container = plan.container;
-                tracing::error!(%container, %error, "cannot find out what is left of a run");
+                tracing::error!(%container, %error,
+                    "cannot determine the state of an existing run; will retry");
                 tokio::time::sleep(RETRY).await;
             }
         }

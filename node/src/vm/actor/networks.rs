@@ -59,13 +59,14 @@ impl Way {
         for (nic, lent) in missing.into_iter().zip(lent) {
             let (container, network) = (self.settings.container, nic.network);
             let Some((address, lease)) = lent else {
-                tracing::warn!(%container, %network, "no server gives an address");
+                tracing::warn!(%container, %network, "no DHCP server granted a lease");
                 continue;
             };
             if leases.add(nic, address, lease) {
                 self.tell_lease(nic, address).await;
             } else {
-                tracing::warn!(%container, %network, %address, "address is not of the network");
+                tracing::warn!(%container, %network, %address,
+                    "the leased address is not valid for the network");
             }
         }
         self.plug(attachments, leases);
@@ -81,7 +82,7 @@ impl Way {
             && let Err(error) = keeper::guard_from_now_on(&self.settings.run_directory)
         {
             let container = self.settings.container;
-            tracing::error!(%container, %error, "the keeper is not told that a run is exactly-one");
+            tracing::error!(%container, %error, "cannot mark a run as exactly-one for the keeper");
         }
     }
 
@@ -101,7 +102,8 @@ impl Way {
             && !self.networks.served(word).await
         {
             let container = self.settings.container;
-            tracing::warn!(%container, "the switch does not serve a container VM; does it run?");
+            tracing::warn!(%container,
+                "the switch is not serving a container VM; check that the switch is running");
         }
     }
 
@@ -157,7 +159,8 @@ impl VmActor {
             way.await_switch().await;
             if let Err(error) = machine.announce().await {
                 let container = way.settings.container;
-                tracing::warn!(%container, %error, "a container VM that moved is not announced");
+                tracing::warn!(%container, %error,
+                    "cannot announce a migrated container VM on its networks");
             }
         };
         context.spawn(announce.into_actor(self));

@@ -39,7 +39,7 @@ impl VmActor {
             let record = move || records::record_exit(&directory, &exit, durable);
             if let Err(error) = patiently(off_thread(record)).await {
                 // It is told all the same; a later node finds it in the log, if it was the process's own.
-                tracing::error!(%container, %error, "cannot record how a run ended");
+                tracing::error!(%container, %error, "cannot record a run's exit status");
             }
             Event::Chore(Chore::Recorded)
         });
@@ -61,7 +61,7 @@ impl VmActor {
             self.started_at = Some(at);
             if let Err(error) = records::save_started(&self.settings.run_directory, at) {
                 let container = self.settings.container;
-                tracing::warn!(%container, %error, "cannot keep when the process started");
+                tracing::warn!(%container, %error, "cannot record the process start time");
             }
         }
         let (container, epoch) = (self.settings.container, self.settings.epoch);
@@ -77,7 +77,7 @@ impl VmActor {
         }
         self.told_health = Some(health);
         let (container, epoch) = (self.settings.container, self.settings.epoch);
-        tracing::info!(%container, health = health.name(), "a health check says otherwise than before");
+        tracing::info!(%container, health = health.name(), "health status changed");
         self.tell(Fact::VmChecked { container, epoch, health }, context);
     }
 

@@ -78,7 +78,7 @@ async fn keep_grown(
                 continue;
             }
             if let Err(error) = machine.grow(disk).await {
-                tracing::warn!(%container, %volume, %error, "a volume cannot grow yet");
+                tracing::warn!(%container, %volume, %error, "cannot grow a volume; will retry");
                 all = false;
                 continue;
             }

@@ -25,7 +25,7 @@ impl Link {
                     None
                 }
                 Ok(message) => self.understand(message),
-                Err(error) => Some(News::Broken(format!("a message that is none: {error}"))),
+                Err(error) => Some(News::Broken(format!("invalid message: {error}"))),
             };
             let Some(heard) = heard else { continue };
             let broken = matches!(heard, News::Broken(_));

@@ -52,11 +52,11 @@ const RETRY: Duration = Duration::from_millis(200);
 /// Requests that may wait for room in the channel before more are taken.
 const WAITING_MAX: usize = 32;
 const OLDER_THAN_VOLUMES: &str =
-    "the guest's agent is older than volumes; run `cargo xtask assets`";
+    "the guest agent is too old to support volumes; run `cargo xtask assets`";
 const OLDER_THAN_NETWORKS: &str =
-    "the guest's agent is older than networks; run `cargo xtask assets`";
+    "the guest agent is too old to support networks; run `cargo xtask assets`";
 const OLDER_THAN_DEVICES: &str =
-    "the guest's agent is older than devices and volume subpaths; run `cargo xtask assets`";
+    "the guest agent is too old to support devices and volume subpaths; run `cargo xtask assets`";
 
 /// What is asked of the agent.
 #[derive(Debug)]

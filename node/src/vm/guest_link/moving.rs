@@ -66,7 +66,7 @@ impl Link {
     pub(super) fn inherit(&mut self, number: MigrationNumber, saved: AgentLink) -> Vec<News> {
         let Some(endpoint) = Endpoint::host(PROTOCOL_MIN..=PROTOCOL_MAX).restore(&saved.channel)
         else {
-            let text = "its channel did not come whole from the host before";
+            let text = "the channel state from the source host is invalid";
             return vec![News::Broken(text.to_owned())];
         };
         (self.endpoint, self.waiting, self.running) =

@@ -88,7 +88,7 @@ impl Link {
                 Err(berth_wire::channel::Full::Window) => return,
                 Err(error) => {
                     // Only a spec can be that long; the deadline of setup tells the rest.
-                    tracing::error!(%error, "a message to a guest agent is dropped");
+                    tracing::error!(%error, "dropped a message to the guest agent");
                     self.waiting.pop_front();
                 }
             }

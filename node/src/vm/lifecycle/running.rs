@@ -67,7 +67,7 @@ pub(super) fn running(
         }
         Event::Agent(Agent::Broken(text)) => power_off(Cause::Broken(text)),
         Event::Agent(Agent::Idle | Agent::Starting) => {
-            power_off(Cause::Broken("it forgot its container".to_owned()))
+            power_off(Cause::Broken("it lost track of its container".to_owned()))
         }
         Event::Agent(Agent::ProcessStarted | Agent::StartFailed(_))
         | Event::Begin

@@ -148,7 +148,7 @@ fn a_disk_that_never_comes_to_rest_is_told_of() {
     run.on(Event::Sought(Some((exit(137), Timestamp(5)))));
     run.on(Event::Chore(Chore::Recorded));
     let told = &run.told()[0].exit;
-    assert!(told.code == 137 && told.error.contains("may be missing"), "{told:?}");
+    assert!(told.code == 137 && told.error.contains("may be lost"), "{told:?}");
 }
 
 #[test]
@@ -213,7 +213,7 @@ fn a_guest_that_panics_is_quoted() {
     let actions = run.on(Event::Sought(None));
     let [Action::Record(verdict)] = &actions[..] else { panic!("{actions:?}") };
     assert_eq!(verdict.exit.code, 255);
-    assert!(verdict.exit.error.ends_with("last words: Kernel panic"), "{verdict:?}");
+    assert!(verdict.exit.error.ends_with("last output: Kernel panic"), "{verdict:?}");
 }
 
 #[test]

@@ -59,9 +59,9 @@ const KILLED: i32 = 137;
 
 /// Of a container whose power was cut too early.
 const NOT_AT_REST: &str =
-    "the power was cut before its disk was at rest; what it wrote last may be missing";
+    "the VM was powered off before its disk was flushed; recent writes may be lost";
 const OUTPUT_LOST: &str =
-    "the end of its output could not be written and is lost; is its datastore full?";
+    "the end of the output could not be written and is lost; check whether the datastore is full";
 
 impl Cause {
     /// How the process ended by its log, with what became of its disk where the power was not cut by the
@@ -96,7 +96,7 @@ impl Cause {
         let said = if last_words.is_empty() {
             String::new()
         } else {
-            format!("; last words: {last_words}")
+            format!("; last output: {last_words}")
         };
         let (kind, code, error) = match self {
             Cause::Known(verdict) => return verdict,
@@ -112,12 +112,12 @@ impl Cause {
             }
             Cause::Ordered { code, started: true } => (Kind::Exited, code, String::new()),
             Cause::Ordered { code, started: false } => {
-                let error = "ended by order before its process started".to_owned();
+                let error = "the container was stopped before its process started".to_owned();
                 (Kind::StartFailed, code, error)
             }
             Cause::BootTimeout => {
                 let error = format!(
-                    "guest agent did not answer within {} s of the machine's start{said}",
+                    "guest agent did not respond within {} s of the VM's start{said}",
                     deadlines.boot.as_secs()
                 );
                 (Kind::StartFailed, NOT_STARTED, error)
@@ -131,31 +131,31 @@ impl Cause {
             }
             Cause::Silent => {
                 let error = format!(
-                    "guest agent was silent for {} s while its machine ran{said}",
+                    "guest agent was unresponsive for {} s while the VM was running{said}",
                     deadlines.silence.as_secs()
                 );
                 (Kind::Exited, LOST, error)
             }
             Cause::StopTimeout => {
                 let error = format!(
-                    "process did not end within {} s of SIGKILL, the power was cut",
+                    "process did not exit within {} s of SIGKILL; the VM was powered off",
                     deadlines.end.as_secs()
                 );
                 (Kind::Exited, KILLED, error)
             }
             Cause::LogOverflow => {
-                let error = "guest wrote more output than it may; the power was cut".to_owned();
+                let error = "guest exceeded its output limit; the VM was powered off".to_owned();
                 (Kind::Exited, LOST, error)
             }
             Cause::Broken(text) => {
-                (Kind::Exited, LOST, format!("guest agent is broken: {text}{said}"))
+                (Kind::Exited, LOST, format!("guest agent failed: {text}{said}"))
             }
             Cause::Vanished { started: true } => {
-                let error = format!("machine ended without telling how its process did{said}");
+                let error = format!("the VM stopped without an exit status{said}");
                 (Kind::Exited, LOST, error)
             }
             Cause::Vanished { started: false } => {
-                let error = format!("machine ended before its process started{said}");
+                let error = format!("the VM stopped before its process started{said}");
                 (Kind::StartFailed, NOT_STARTED, error)
             }
         };

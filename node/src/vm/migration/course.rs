@@ -73,7 +73,7 @@ pub enum Action {
     Tell(Outcome),
 }
 
-const BY_THE_OTHER: &str = "the other host gave it up";
+const BY_THE_OTHER: &str = "the other host aborted the migration";
 
 /// What follows from `event`. One that is out of turn gives the migration up.
 pub fn step(side: Side, state: State, event: Event) -> (State, Action) {
@@ -91,7 +91,7 @@ pub fn step(side: Side, state: State, event: Event) -> (State, Action) {
         (State::Looking, Event::Undecided) => (State::Copying, Action::Copy),
         (State::Looking, Event::Decided(decision)) => act(decision, BY_THE_OTHER.to_owned()),
         (State::Copying, Event::Copied) if side == Side::Target => {
-            propose(Decision::Moved, "the target could not decide it in time".to_owned())
+            propose(Decision::Moved, "the target could not commit the migration in time".to_owned())
         }
         (State::New | State::Looking | State::Copying, Event::Trouble(reason)) => {
             propose(Decision::Stayed, reason)

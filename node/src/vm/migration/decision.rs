@@ -31,7 +31,8 @@ pub fn propose(
             Ok(None)
         }
         (None, Err(error)) => Err(error),
-        (None, Ok(())) => Err(io::Error::other("the decision that was written is not there")),
+        (None, Ok(())) => Err(io::Error::other(
+            "the migration decision is missing after it was written")),
     }
 }
 
@@ -44,7 +45,8 @@ pub fn read(directory: &Path, number: MigrationNumber) -> io::Result<Option<Deci
     sync_directory(directory)?;
     let known = [Decision::Moved, Decision::Stayed];
     let decision = known.into_iter().find(|known| word.as_os_str() == known.word());
-    let unknown = || io::Error::other(format!("{} is no decision", path.display()));
+    let unknown = || io::Error::other(format!(
+        "{} is not a valid migration decision", path.display()));
     decision.map(Some).ok_or_else(unknown)
 }
 

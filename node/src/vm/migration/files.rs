@@ -22,8 +22,8 @@ use tokio::time::timeout;
 /// A base disk until it is whole.
 pub(super) const BASE_COMING: &str = "base.coming";
 /// What a source is told, and then whoever asked.
-pub(super) const FULL: &str = "the target's datastore is full: no space left for its disks; free \
-                               space there, or choose another host";
+pub(super) const FULL: &str = "the target's datastore is full: no space left for the disks; free \
+    space there, or choose another host";
 
 /// The source's: how far each file has gone out, by its name on the target.
 #[derive(Debug, Default)]

@@ -32,7 +32,8 @@ pub(super) async fn grant(
     let (directory, number) = (settings.directory.clone(), order.number);
     match off_thread(move || decision::propose(&directory, number, Decision::Moved)).await {
         Ok(Some(Decision::Moved)) => conduit.say(Handover::Yours).await,
-        Ok(Some(Decision::Stayed) | None) => Err("the source had given it up".to_owned()),
+        Ok(Some(Decision::Stayed) | None) => Err(
+            "the source had already aborted the migration".to_owned()),
         Err(error) => Err(format!("the source's datastore failed: {error}")),
     }
 }
@@ -78,7 +79,8 @@ impl Party {
 
     async fn hear_from_cell(&mut self) -> Decision {
         let (container, number) = (self.settings.container, self.part.order.number);
-        tracing::warn!(%container, %number, "the source does not say whose the run is; the cell will");
+        tracing::warn!(%container, %number,
+            "the source did not confirm the migration's outcome; waiting for the cell");
         let heard = self.wished.wait_for(|wishes| word_of(wishes).is_some()).await;
         match heard.ok().and_then(|wishes| word_of(&wishes)) {
             Some(decision) => decision,

@@ -197,7 +197,7 @@ impl Unpacking {
             if matches!(error, LaunchError::DatastoreFull(_)) {
                 return FULL.to_owned();
             }
-            format!("the target cannot make its disks: {error}")
+            format!("the target cannot create the disks: {error}")
         })
     }
 
@@ -239,7 +239,8 @@ impl Unpacking {
         let (container, rooms) = (self.settings.container, self.rooms);
         let removed = off_thread(move || rooms.into_iter().try_for_each(Room::give_up)).await;
         if let Err(error) = removed {
-            tracing::warn!(%container, %error, "the copy of a volume is left for its clean-up");
+            tracing::warn!(%container, %error,
+                "cannot remove the mirror copy of a volume; leaving it for later clean-up");
         }
     }
 }
@@ -253,7 +254,8 @@ impl Party {
             if copies.of_volume(volume).is_some()
                 && let Err(error) = off_thread(move || twins::has_come(&disk)).await
             {
-                tracing::warn!(%container, %volume, %error, "a volume that came is not described");
+                tracing::warn!(%container, %volume, %error,
+                    "cannot write the description of a migrated volume");
             }
         }
     }
@@ -267,7 +269,7 @@ fn disks(copies: &Copies) -> Vec<CopiedDisk> {
 
 fn all_of(twins: &[Twin], copies: &Copies) -> Result<Vec<Twin>, String> {
     let are_all = twins.len() == copies.volumes.len();
-    are_all.then(|| twins.to_vec()).ok_or_else(|| "a volume's datastore is not reached".to_owned())
+    are_all.then(|| twins.to_vec()).ok_or_else(|| "a volume's datastore is unreachable".to_owned())
 }
 
 async fn keep(conduit: &mut Conduit) -> Result<(), String> {
@@ -276,7 +278,8 @@ async fn keep(conduit: &mut Conduit) -> Result<(), String> {
 }
 
 fn mirroring(machine: &dyn RunningVm) -> Result<&dyn Mirroring, String> {
-    machine.mirroring().ok_or_else(|| "this hypervisor copies no disks".to_owned())
+    machine.mirroring().ok_or_else(||
+        "this hypervisor does not support storage migration".to_owned())
 }
 
 /// A hypervisor tells of a full datastore only in words.
@@ -285,6 +288,6 @@ fn not_copied(error: MonitorError) -> String {
     if text.contains("No space left") {
         FULL.to_owned()
     } else {
-        format!("a disk is not copied: {text}")
+        format!("cannot copy a disk: {text}")
     }
 }

@@ -155,7 +155,7 @@ impl Party {
         let mut state = State::New;
         let mut event = match work {
             Work::Send(_) | Work::Receive(_) => Event::Begin,
-            Work::Nothing => Event::Trouble("a node was started again meanwhile".to_owned()),
+            Work::Nothing => Event::Trouble("a node restarted during the migration".to_owned()),
         };
         loop {
             let action;
@@ -208,7 +208,8 @@ impl Party {
             Ok(None) => Event::Decided(self.part.side.loses_by()),
             Err(error) => {
                 let container = self.settings.container;
-                tracing::error!(%container, %number, %error, "cannot decide a migration yet");
+                tracing::error!(%container, %number, %error,
+                    "cannot record the migration decision; will retry");
                 tokio::time::sleep(RETRY).await;
                 Event::Undecided
             }
@@ -223,7 +224,7 @@ impl Party {
             (Ok(()), None) => {}
             (Err(error), _) => {
                 let (container, number) = (self.settings.container, self.part.order.number);
-                tracing::error!(%container, %number, %error, "a machine does not go on");
+                tracing::error!(%container, %number, %error, "cannot resume the VM");
                 self.is_stuck = true;
             }
         }

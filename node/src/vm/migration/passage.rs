@@ -87,7 +87,7 @@ impl Conduit {
         match self.receiver.recv().await {
             Some(Handover::GivenUp(reason)) => Err(reason.chars().take(REASON_MAX).collect()),
             Some(heard) => Ok(heard),
-            None => Err("the link between the two hosts broke".to_owned()),
+            None => Err("the connection between the hosts was lost".to_owned()),
         }
     }
 
@@ -98,5 +98,5 @@ impl Conduit {
 }
 
 pub(super) fn out_of_turn() -> String {
-    "a node said what does not belong into a migration".to_owned()
+    "unexpected message from the other node".to_owned()
 }

@@ -34,8 +34,8 @@ impl Patience {
         let objection = |wishes: &Wishes| {
             let order = wishes.migration.as_ref().map(|migration| &migration.part.order);
             match order.filter(|order| order.number == number && !wishes.kill) {
-                None => Some("it is not ordered any more"),
-                Some(order) => order.cancelled.then_some("it was cancelled"),
+                None => Some("the migration was withdrawn"),
+                Some(order) => order.cancelled.then_some("the migration was cancelled"),
             }
         };
         let wished = &mut self.wished;
@@ -49,8 +49,9 @@ impl Patience {
         tokio::select! {
             biased;
             Some(reason) = objected => Err(reason.to_owned()),
-            true = ended => Err("the container VM came to its end meanwhile".to_owned()),
-            () = tokio::time::sleep_until(until) => Err(format!("it took more than {seconds} s")),
+            true = ended => Err("the container VM stopped during the migration".to_owned()),
+            () = tokio::time::sleep_until(until) => Err(format!(
+                "the migration timed out after {seconds} s")),
             done = work => done,
         }
     }

@@ -53,7 +53,7 @@ impl Receiving {
         unpacking: &mut Unpacking,
     ) -> Result<(), String> {
         let settings = party.settings.clone();
-        let unkept = |error| format!("the target's run directory failed: {error}");
+        let unkept = |error| format!("cannot write to the target's run directory: {error}");
         let (kept, part) = (settings.clone(), party.part.clone());
         let keep = move || {
             std::fs::create_dir_all(&kept.run_directory)?;
@@ -89,7 +89,7 @@ impl Receiving {
         };
         drop(admission);
         let Awaiting { machine, state } =
-            awaiting.map_err(|error| format!("the target's machine did not start: {error}"))?;
+            awaiting.map_err(|error| format!("the target VM did not start: {error}"))?;
         party.machine = Some(machine.clone());
         if let Some(model) = model {
             require_cpu(&model, machine.as_ref()).await?;
@@ -111,7 +111,7 @@ impl Receiving {
         let nodes = plan.numa.len().max(1);
         if nodes != usize::from(shape.numa_nodes) {
             let has = shape.numa_nodes;
-            return Err(format!("its guest has {has} NUMA nodes, and was placed on {nodes}"));
+            return Err(format!("the guest has {has} NUMA nodes, but was placed on {nodes}"));
         }
         if shape.image_datastore != settings.order.image_datastore {
             let reached = self.bases.get(&shape.image_datastore).cloned();
@@ -124,12 +124,13 @@ impl Receiving {
 
 /// QEMU leaves out the features of a named CPU model, or of `host`, that this host lacks.
 async fn require_cpu(source: &MachineModel, machine: &dyn RunningVm) -> Result<(), String> {
-    let own = machine.model().await.map_err(|error| format!("the target's machine: {error}"))?;
+    let own = machine.model().await.map_err(|error| format!(
+        "cannot query the target VM: {error}"))?;
     match own.as_ref().and_then(|own| source.missing_in(own)) {
         None => Ok(()),
         Some((register, bits)) => Err(format!(
-            "the target's CPU lacks features that the guest has (CPUID {register}, bits {bits:#x}); \
-             move it cold"
+            "the target's CPU lacks features that the guest has (CPUID {register}, bits \
+             {bits:#x}); use a cold migration"
         )),
     }
 }
@@ -154,7 +155,7 @@ async fn fill(
     unpacking.ready(conduit, machine).await?;
     let mut taken = 0;
     let (mut cost, link) = loop {
-        let silent = |_| format!("the source said nothing for {} s", SILENCE.as_secs());
+        let silent = |_| format!("the source sent nothing for {} s", SILENCE.as_secs());
         let heard = timeout(SILENCE, conduit.hear()).await.map_err(silent)??;
         if let Handover::Whole { cost, link } = heard {
             break (cost, link);
@@ -185,8 +186,8 @@ async fn fill(
 
 async fn failed(machine: &dyn RunningVm, error: &dyn std::error::Error) -> String {
     match timeout(LAST_WORDS, machine.ended()).await {
-        Ok(ended) if ended.last_words.is_empty() => "the target's machine ended".to_owned(),
-        Ok(ended) => format!("the target's machine ended: {}", ended.last_words),
-        Err(_) => format!("the target's machine does not take the source's: {error}"),
+        Ok(ended) if ended.last_words.is_empty() => "the target VM stopped".to_owned(),
+        Ok(ended) => format!("the target VM stopped: {}", ended.last_words),
+        Err(_) => format!("the target VM cannot load the source's state: {error}"),
     }
 }

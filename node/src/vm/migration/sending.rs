@@ -46,10 +46,11 @@ impl Sending {
         let Sending { passages, patience, requests, started_at, log_credit, twins, facts } = self;
         let (mut packing, order) = (Packing::new(party), party.part.order.clone());
         let (began, settings) = (Instant::now(), party.settings.clone());
-        let machine = party.machine.clone().ok_or("the source's machine is gone")?;
+        let machine = party.machine.clone().ok_or("the source VM has stopped")?;
         let kept = records::save_part(&settings.run_directory, &party.part)
             .and_then(|()| records::shape(&settings.run_directory));
-        let shape = kept.map_err(|error| format!("the source's run directory failed: {error}"))?;
+        let shape = kept.map_err(|error| format!(
+            "cannot access the source's run directory: {error}"))?;
         let conduit = party.conduit.insert(passages.open(settings.container, party.part.clone()));
         let (bandwidth, cost) = (party.part.order.bandwidth, &mut party.cost);
         let work = async {
@@ -74,7 +75,7 @@ impl Sending {
             packing.send_log(conduit, None).await?;
             let (link, pushed) = tokio::join!(ask(requests, Request::HandOver), push(&settings));
             pushed.map_err(|error| format!("the source's datastore failed: {error}"))?;
-            let link = link.map(Box::new).ok_or("the source has no link to the guest's agent")?;
+            let link = link.map(Box::new).ok_or("the source has no connection to the guest agent")?;
             let until_now = || MigrationCost {
                 total_ms: u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX),
                 downtime_ms: crate::clock::now().0.saturating_sub(halted_at.0),
@@ -202,9 +203,9 @@ async fn ask<T>(
 }
 
 fn failed(error: MonitorError) -> String {
-    format!("the source's machine cannot be sent: {error}")
+    format!("cannot send the source VM: {error}")
 }
 
 pub(super) fn silent() -> String {
-    format!("the target said nothing for {} s", SILENCE.as_secs())
+    format!("the target did not respond for {} s", SILENCE.as_secs())
 }

@@ -46,7 +46,7 @@ async fn whose_output_is_to_go_to_the_host_itself_does_not_start_unless_the_opti
     let handle = start(settings, hypervisor, networks(), tell, bench.metrics.clone());
     let exit = bench.start_failed().await;
     assert_eq!(exit.code, 128);
-    let words = "unix:///dev/log, which is the host's own";
+    let words = "unix:///dev/log is on the host itself";
     assert!(exit.error.contains(words), "{}", exit.error);
     bench.over(&handle).await;
 }

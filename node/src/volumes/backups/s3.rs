@@ -39,7 +39,7 @@ impl Settings {
     ) -> Result<Settings, String> {
         let parse = |(name, value): (&String, &String)| match name.parse() {
             Ok(key) => Ok((key, value.clone())),
-            Err(_) => Err(format!("option `{name}` is not known")),
+            Err(_) => Err(format!("unknown option `{name}`")),
         };
         let mut settings = Settings(options.into_iter().map(parse).collect::<Result<_, _>>()?);
         if !settings.has_credentials() {

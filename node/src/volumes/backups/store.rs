@@ -72,14 +72,14 @@ struct Listing {
 
 impl BackupStore {
     pub(super) fn open(options: &BackupStoreOptions) -> Result<BackupStore, String> {
-        const URL: &str = "its url is `s3://bucket/folder` or `file:///directory`";
+        const URL: &str = "the url must be `s3://bucket/folder` or `file:///directory`";
         let BackupStoreOptions { name, url, options } = options;
         let url: reqwest::Url = url.parse().map_err(|_| URL)?;
         let (name, root) = (name.clone(), Path::from_url_path(url.path()).map_err(|_| URL)?);
         match url.scheme() {
             "file" => {
                 if let Some(unknown) = options.keys().next() {
-                    return Err(format!("option `{unknown}` is not known"));
+                    return Err(format!("unknown option `{unknown}`"));
                 }
                 let directory = Some(url.to_file_path().map_err(|()| URL)?);
                 let (objects, secrets) = (Arc::new(LocalFileSystem::new()), Vec::new());
@@ -256,7 +256,7 @@ fn parse(text: &[u8]) -> Result<List, String> {
     }
     let Head { format } = serde_json::from_slice(text).map_err(|error| error.to_string())?;
     if format != FORMAT {
-        return Err(format!("format {format} is not known, this build reads {FORMAT}"));
+        return Err(format!("unsupported format {format}, this build reads {FORMAT}"));
     }
     serde_json::from_slice(text).map_err(|error| error.to_string())
 }

@@ -41,7 +41,7 @@ impl Client {
     ) -> Result<T, String> {
         tokio::select! {
             biased;
-            () = self.leaves() => Err("who asked for it has left".to_owned()),
+            () = self.leaves() => Err("the client disconnected".to_owned()),
             done = work => done,
         }
     }

@@ -16,8 +16,8 @@ pub fn report(end: JobState, mut snapshots: Option<Vec<VolumeSnapshot>>) -> JobR
     let say = |text: String| {
         let left_out = match hidden {
             0 => String::new(),
-            1 => "its disk has 1 more snapshot, which is not listed".to_owned(),
-            more => format!("its disk has {more} more snapshots, which are not listed"),
+            1 => "the disk has 1 more snapshot, which is not listed".to_owned(),
+            more => format!("the disk has {more} more snapshots, which are not listed"),
         };
         let mut said: String =
             text.chars().take(WORDS_MAX.saturating_sub(left_out.len() + 2)).collect();
@@ -69,7 +69,7 @@ mod tests {
         assert!(berth_wire::codec::encode(&told).len() < 64 << 10);
         assert_eq!(told.snapshots, snapshots(good.take(SNAPSHOTS_MAX)));
         let JobState::Failed { why } = told.state else { panic!("{:?}", told.state) };
-        let left_out = "é; its disk has 2006 more snapshots, which are not listed";
+        let left_out = "é; the disk has 2006 more snapshots, which are not listed";
         assert!(why.ends_with(left_out), "{why}");
         assert!(why.chars().count() <= WORDS_MAX);
     }
@@ -83,7 +83,7 @@ mod tests {
             assert_eq!(report(end, all), expected);
         }
         let told = report(JobState::Done { note: String::new() }, snapshots(["/".to_owned()]));
-        let note = "its disk has 1 more snapshot, which is not listed".to_owned();
+        let note = "the disk has 1 more snapshot, which is not listed".to_owned();
         assert_eq!(told.state, JobState::Done { note });
     }
 }

@@ -98,7 +98,8 @@ fn begun(directory: &Path) -> io::Result<Option<Begun>> {
 
 fn half(snapshot: &str) -> String {
     format!(
-        "it is half way back to its snapshot {snapshot}; restore it again, from any snapshot or backup"
+        "the revert to snapshot {snapshot} is incomplete; restore the volume again from any \
+         snapshot or backup"
     )
 }
 

@@ -100,12 +100,12 @@ impl Job<'_> {
                 Err(error) => return Ok((None, unreadable(name, &error))),
             };
             if is_own {
-                let why = "a full backup: since the last one the disk was not closed in order, or was \
-                           reverted or restored, or that one was deleted";
+                let why = "a full backup, because the previous backup was deleted, or the disk has \
+                    since been reverted, restored or closed uncleanly";
                 return Ok((None, why.to_owned()));
             }
         }
-        Ok((None, format!("a full backup, for {store} has none that it could follow")))
+        Ok((None, format!("a full backup, because {store} has no backup to base it on")))
     }
 
     pub(super) async fn restore(&self, store: &str, backup: &str) -> Done {
@@ -154,7 +154,7 @@ impl Job<'_> {
 
     pub(super) async fn drop_backup(&self, store: &str, backup: &str) -> Done {
         if self.cancelled {
-            let why = "it was cancelled; the backup may have been deleted before that";
+            let why = "the job was cancelled, but the backup may already have been deleted";
             return Err(Trouble::Failed(why.to_owned()));
         }
         let (backups, endpoint) = (self.around.backups.get(store)?, self.volume.endpoint());

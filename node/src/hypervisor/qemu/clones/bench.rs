@@ -28,7 +28,7 @@ impl Drop for Bench {
     fn drop(&mut self) {
         if let Err(error) = process::end_found(&self.path, &self.name) {
             let directory = self.path.display();
-            tracing::error!(%directory, %error, "cannot end a spare hypervisor");
+            tracing::error!(%directory, %error, "cannot stop a spare VM");
         }
         remove(&self.path);
     }
@@ -43,7 +43,7 @@ pub fn sweep(spares: &Path) -> usize {
             Ok(found) => ended += usize::from(found),
             Err(error) => {
                 let directory = directory.display();
-                tracing::warn!(%directory, %error, "cannot end a spare hypervisor that was left");
+                tracing::warn!(%directory, %error, "cannot stop an orphaned spare VM");
             }
         }
         remove(&directory);
@@ -56,7 +56,7 @@ fn remove(directory: &Path) {
     match fs::remove_dir_all(directory) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
             let directory = directory.display();
-            tracing::warn!(%directory, %error, "cannot remove what a spare hypervisor left");
+            tracing::warn!(%directory, %error, "cannot remove the directory of a spare VM");
         }
         Ok(()) | Err(_) => {}
     }

@@ -154,7 +154,7 @@ impl Clones {
         let Some(shelf) = shelves.get_mut(&kind) else { return };
         match made {
             Ok((what, template, spare)) => {
-                tracing::info!(what, ?kind, ?took, "made ahead");
+                tracing::info!(what, ?kind, ?took, "added to the warm pool");
                 self.metrics.made(what, took.as_secs_f64());
                 shelf.failed = None;
                 shelf.proven |= spare.is_some();
@@ -163,7 +163,7 @@ impl Clones {
             }
             Err(error) => {
                 let error = crate::causes::with_causes(&error);
-                tracing::warn!(error, ?kind, "cannot make machines ahead; they boot by themselves");
+                tracing::warn!(error, ?kind, "cannot fill the warm pool; VMs will boot cold");
                 shelf.failed = Some(Instant::now());
                 shelf.proven = false;
             }

@@ -122,7 +122,7 @@ impl Clones {
         }
         let ended = bench::sweep(&spares);
         if ended > 0 {
-            tracing::info!(ended, "spare machines of an earlier node were ended");
+            tracing::info!(ended, "stopped the spare VMs of a previous node process");
         }
         let surroundings = template::surroundings(&machine, version, jail.cables.taps);
         let mut kinds = template::survey(&templates, &surroundings);
@@ -178,12 +178,13 @@ impl Clones {
         let (container, epoch) = (plan.container, plan.epoch);
         Ok(match cloned {
             Ok((machine, how)) => {
-                tracing::info!(%container, %epoch, boot = how, "machine is a clone");
+                tracing::info!(%container, %epoch, boot = how, "VM started as a clone");
                 self.metrics.began(how);
                 Ok(machine)
             }
             Err(cold) => {
-                tracing::info!(%container, %epoch, boot = "cold", reason = cold.name(), "machine boots");
+                tracing::info!(%container, %epoch, boot = "cold", reason = cold.name(),
+                    "VM is booting cold");
                 self.metrics.began_cold(cold.name());
                 Err(cold)
             }
@@ -195,7 +196,7 @@ impl Clones {
         let Some(kind) = Kind::expected(kind).filter(|_| self.limits.is_some()) else { return };
         let mut shelves = self.shelves();
         if !shelves.contains_key(&kind) && shelves.len() < keeper::KINDS_MAX {
-            tracing::info!(?kind, "machines of a silent host are expected");
+            tracing::info!(?kind, "preparing a template for the VMs of an unresponsive host");
             shelves.insert(kind, Shelf::new());
             drop(shelves);
             self.settled.send_replace(false);
@@ -256,7 +257,7 @@ impl Clones {
 
     fn failed(&self, plan: &LaunchPlan, error: &LaunchError) -> Cold {
         let (container, epoch) = (plan.container, plan.epoch);
-        tracing::warn!(%container, %epoch, %error, "a clone came to nothing, so the machine boots");
+        tracing::warn!(%container, %epoch, %error, "cannot start a clone; booting the VM cold");
         Cold::Failed
     }
 
@@ -267,7 +268,7 @@ impl Clones {
 
 impl Workshop {
     fn bench(&self) -> Result<Bench, LaunchError> {
-        Bench::make(&self.spares).map_err(LaunchError::io("make a machine in", &self.spares))
+        Bench::make(&self.spares).map_err(LaunchError::io("create a spare VM in", &self.spares))
     }
 
     /// Starts a hypervisor on a bench, with `files` open.

@@ -69,8 +69,8 @@ impl Stage {
         let failed = |last_words: String| LaunchError::NotStarted { last_words };
         match rehearsed {
             Ok(Ok(())) => {}
-            Ok(Err(error)) => return Err(failed(format!("its rehearsal failed: {error}"))),
-            Err(_) => return Err(failed("its rehearsal took too long".to_owned())),
+            Ok(Err(error)) => return Err(failed(format!("warm-up failed: {error}"))),
+            Err(_) => return Err(failed("warm-up timed out".to_owned())),
         }
         let mut commands = vec![Command::new("stop", json!(null))];
         commands.extend(contents.unplug());

@@ -75,7 +75,8 @@ impl Workshop {
         let spare = match self.begin(kind, template, binding).await? {
             Some(begun) => begun,
             None => self.begin(kind, template, binding).await?.ok_or_else(|| {
-                let last_words = "it opens its template under another number each time".to_owned();
+                let last_words = "QEMU opens the template under a different file descriptor each \
+                    time".to_owned();
                 LaunchError::NotStarted { last_words }
             })?,
         };
@@ -134,7 +135,7 @@ impl Workshop {
         let spare = Spare { process, monitor, bench };
         let Some(expected) = pretended_holes else { return Ok(Some(spare)) };
         let numbers = giving_back::numbers_of(&identity, spare.process.pid());
-        let numbers = numbers.map_err(LaunchError::io("look into", &spare.bench.path))?;
+        let numbers = numbers.map_err(LaunchError::io("inspect", &spare.bench.path))?;
         let opened = numbers.into_iter().find(|number| *number != inherited);
         if opened == Some(expected) {
             return Ok(Some(spare));

@@ -29,12 +29,12 @@ impl Binding {
         }
         let refused = |reason| LaunchError::Numa { nodes: nodes.to_vec(), reason };
         let topology = Topology::here()
-            .map_err(|error| refused(format!("this machine does not show its nodes: {error}")))?;
+            .map_err(|error| refused(format!("the host's NUMA topology cannot be read: {error}")))?;
         let found = nodes.iter().map(|id| {
             let node = topology.nodes.iter().find(|node| node.id == *id);
-            let node = node.ok_or_else(|| refused(format!("there is no node {id} here")))?;
+            let node = node.ok_or_else(|| refused(format!("the host has no NUMA node {id}")))?;
             if !node.can_bind() {
-                let text = format!("node {id} has no processors or memory that may be used");
+                let text = format!("NUMA node {id} has no usable CPUs or memory");
                 return Err(refused(text));
             }
             Ok((*id, node.processor_set()))
@@ -65,7 +65,7 @@ impl Binding {
             };
             held.map_err(|error| LaunchError::Numa {
                 nodes: self.numbers(),
-                reason: format!("thread {thread} of its virtual CPUs cannot be held: {error}"),
+                reason: format!("vCPU thread {thread} cannot be pinned: {error}"),
             })?;
         }
         Ok(())
@@ -126,7 +126,8 @@ mod tests {
     #[test]
     fn a_node_that_is_not_here_is_refused_with_what_to_do() {
         let error = Binding::to(&[65_000]).unwrap_err().to_string();
-        assert!(error.contains("no node 65000") && error.contains("start it again"), "{error}");
+        assert!(error.contains("no NUMA node 65000"), "{error}");
+        assert!(error.contains("start the container again"), "{error}");
         assert_eq!(Binding::to(&[]).unwrap(), None);
     }
 }

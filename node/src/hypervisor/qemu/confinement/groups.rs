@@ -33,7 +33,7 @@ const SOFT_LIMIT: &str = "memory.soft_limit_in_bytes";
 /// Why there are no control groups for container VMs.
 #[derive(Debug, thiserror::Error)]
 pub enum GroupsError {
-    #[error("no control groups with the controllers cpu and memory are mounted")]
+    #[error("no control group hierarchy with the cpu and memory controllers is mounted")]
     NoHierarchy,
     #[error("cannot {what} {}", path.display())]
     Io {
@@ -42,7 +42,7 @@ pub enum GroupsError {
         #[source]
         source: io::Error,
     },
-    #[error("a process that was put into {} is not there", .0.display())]
+    #[error("a test process did not appear in control group {}", .0.display())]
     NotJoined(PathBuf),
 }
 
@@ -110,10 +110,11 @@ impl Groups {
         }
         if !groups.unbounded.is_empty() {
             let unbounded = groups.unbounded.join(", ");
-            tracing::warn!(unbounded, "bounds that hypervisors do not have on this host");
+            tracing::warn!(unbounded, "some hypervisor limits cannot be set on this host");
         }
         let removed = groups.sweep();
-        tracing::info!(group = %groups.base.display(), removed, "container VMs get control groups");
+        tracing::info!(group = %groups.base.display(), removed,
+            "using control groups for container VMs");
         Ok(groups)
     }
 
@@ -230,7 +231,8 @@ impl Groups {
         values.retain(|(file, _)| !self.unbounded.iter().any(|name| file.ends_with(name)));
         for error in values.iter().filter_map(|value| write(value).err()) {
             let error = crate::causes::with_causes(&error);
-            tracing::debug!(error, "a hypervisor is bounded by what is around it");
+            tracing::debug!(error,
+                "cannot set a hypervisor limit; the parent group's limit applies");
         }
     }
 
@@ -311,7 +313,8 @@ impl Groups {
                 && let Err(error) = write(&value)
             {
                 let error = crate::causes::with_causes(&error);
-                tracing::warn!(error, "container VMs are weighed by what was written before");
+                tracing::warn!(error, "cannot update a container VM's memory entitlement; the \
+                    previous value applies");
                 continue;
             }
             written.insert(value.0, value.1);

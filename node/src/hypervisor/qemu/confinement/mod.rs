@@ -132,8 +132,8 @@ impl Confiner {
         if let Err(reason) = &groups {
             tracing::warn!(
                 reason,
-                "container VMs cannot be weighed against each other on this host; run the node as \
-                 root, or set `cgroup_parent` to a group that is delegated to it"
+                "this host cannot enforce CPU or memory shares; run the node as root, or set \
+                 `cgroup_parent` to a control group that is delegated to it"
             );
         }
         Confiner { groups, gauges }
@@ -141,7 +141,8 @@ impl Confiner {
 
     /// For tools and tests that need none.
     pub fn without_groups() -> Confiner {
-        Confiner { groups: Err("this process makes no control groups".to_owned()), gauges: None }
+        Confiner { groups: Err(
+            "control groups are disabled in this process".to_owned()), gauges: None }
     }
 
     /// Whether container VMs are weighed against each other.
@@ -172,7 +173,7 @@ impl Confiner {
         if demand.shares.memory.is_some()
             && self.groups.as_ref().is_ok_and(|groups| !groups.deals_memory())
         {
-            let reason = "its kernel weighs memory only in control groups of version 2".to_owned();
+            let reason = "memory shares require cgroup v2".to_owned();
             return Err(LaunchError::NoShares { reason });
         }
         let numa = binding.map(Binding::numbers).unwrap_or_default();
@@ -240,7 +241,8 @@ impl Confiner {
             let Some(mut record) = read(&path) else { return };
             record.group = record.group.map(|group| GroupRecord { claim, ..group });
             if let Err(error) = keep(&path, &record) {
-                tracing::warn!(%error, "the next node weighs a container VM as before");
+                tracing::warn!(%error,
+                    "cannot save a container VM's shares; they revert when the node restarts");
             }
         });
         // As in `Hold::release`.
@@ -372,18 +374,21 @@ fn read(run_directory: &Path) -> Option<Record> {
         Ok(bytes) => bytes,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return None,
         Err(error) => {
-            tracing::warn!(path = %path.display(), %error, "cannot read what confines a container VM");
+            tracing::warn!(path = %path.display(), %error,
+                "cannot read a container VM's confinement record");
             return None;
         }
     };
     match serde_json::from_slice::<Record>(&bytes) {
         Ok(record) if record.format == FORMAT => Some(record),
         Ok(Record { format, .. }) => {
-            tracing::warn!(path = %path.display(), format, "written by another release of berth");
+            tracing::warn!(path = %path.display(), format,
+                "ignoring a confinement record from another release of berth");
             None
         }
         Err(error) => {
-            tracing::warn!(path = %path.display(), %error, "cannot read what confines a container VM");
+            tracing::warn!(path = %path.display(), %error,
+                "cannot read a container VM's confinement record");
             None
         }
     }

@@ -153,7 +153,7 @@ async fn short_memory_is_dealt_by_weight_as_they_come_and_go_or_weights_are_refu
     let heavy = bench.plan(2, demand(Bytes::gib(1), None, Some(300)));
     if !bench.groups.deals_memory() {
         let refused = bench.confiner.confine(&heavy, Bytes::ZERO, None).await.unwrap_err();
-        return assert!(refused.to_string().contains("version 2"), "{refused}");
+        return assert!(refused.to_string().contains("cgroup v2"), "{refused}");
     }
     let (_, first) = bench.confine(&light).await;
     assert_eq!(bench.value(&light, MEMORY), (1_u64 << 30).to_string());

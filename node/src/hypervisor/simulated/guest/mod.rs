@@ -320,7 +320,7 @@ impl Guest {
         }
         match self.script.0.first() {
             Some(Step::FailSetup) => {
-                let text = "cannot mount the delta disk: the script says so".to_owned();
+                let text = "cannot mount the delta disk: simulated failure".to_owned();
                 self.standing = Standing::SetupFailed { text: text.clone() };
                 self.say(GuestToHost::SetupFailed { text });
             }
@@ -384,7 +384,7 @@ impl Guest {
         self.log_bytes += record.len() as u64;
         let file = std::fs::File::options().append(true).create(true).open(&self.log);
         if let Err(error) = file.and_then(|mut file| file.write_all(&record)) {
-            tracing::warn!(log = %self.log.display(), %error, "simulated output is lost");
+            tracing::warn!(log = %self.log.display(), %error, "cannot write simulated output");
         }
     }
 }

@@ -293,7 +293,7 @@ impl Line {
         if answers.iter().any(|answer| answer.sequence == asked) {
             Ok(())
         } else {
-            Err(io::Error::other("nftables gave no answer"))
+            Err(io::Error::other("no response from nftables"))
         }
     }
 

@@ -25,8 +25,8 @@ impl BackupStore {
             return Ok(());
         }
         Err(format!(
-            "{} has {BY_HAND_MAX} backups of the endpoint that were made by hand, and may have no more; \
-             delete one with berth volume drop-backup",
+            "{} has reached the limit of {BY_HAND_MAX} manual backups for the endpoint; delete one \
+             with berth volume drop-backup",
             self.name
         ))
     }

@@ -35,7 +35,8 @@ impl BackupStore {
         if list.volume.size > size {
             let (name, wanted) = (&volume.name, needed.to_string().replace(' ', ""));
             return Err(format!(
-                "it needs {needed} and the volume has {size}; berth volume resize {name} {wanted}"
+                "the backup needs {needed}, but the volume has {size}; run berth volume resize \
+                 {name} {wanted}"
             ));
         }
         let raw = raw.to_owned();
@@ -101,12 +102,12 @@ impl BackupStore {
             return Ok(());
         }
         let missing = match missing {
-            1 => "1 piece is missing".to_owned(),
-            many => format!("{many} pieces are missing"),
+            1 => "1 chunk is missing".to_owned(),
+            many => format!("{many} chunks are missing"),
         };
         let changed = match changed {
-            1 => "1 is not what it was".to_owned(),
-            many => format!("{many} are not what they were"),
+            1 => "1 is corrupt".to_owned(),
+            many => format!("{many} are corrupt"),
         };
         let unreadable = first_error.map_or(String::new(), |error| {
             format!(
@@ -156,7 +157,8 @@ impl BackupStore {
         if matches!(found, Found::Changed)
             && let Err(error) = self.put(&marker_path(&folder, digest), Vec::new()).await
         {
-            tracing::warn!(%digest, error, "a corrupt chunk cannot be marked; backups will reuse it");
+            tracing::warn!(%digest, error,
+                "cannot mark a chunk as corrupt; later backups will reuse it");
         }
         Ok(found)
     }

@@ -47,7 +47,7 @@ async fn a_corrupt_file_is_replaced_after_a_verify_or_goes_with_its_marker() {
     let files = || Vec::from_iter(std::fs::read_dir(&chunks).unwrap().map(|it| it.unwrap().path()));
     let corrupt = async |day| {
         std::fs::write(&files()[0], "junk").unwrap();
-        assert!(verify(&store, &night(day)).await.unwrap_err().ends_with("1 is not what it was"));
+        assert!(verify(&store, &night(day)).await.unwrap_err().ends_with("1 is corrupt"));
         assert_eq!(files().len(), 2);
     };
     assert_eq!(warnings(&store, 1, None, &mut disk).await, "");

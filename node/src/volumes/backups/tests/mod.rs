@@ -234,7 +234,7 @@ async fn people_make_so_many_backups_and_schedules_go_on() {
     store.check_room(ENDPOINT).await.unwrap();
     place("volume-1", "manual-20261218T084123Z".to_owned());
     let refused = store.check_room(ENDPOINT).await.unwrap_err();
-    assert!(refused.contains("vault has 256 backups"), "{refused}");
+    assert!(refused.contains("vault has reached the limit of 256 manual backups"), "{refused}");
     store.check_room(EndpointId::from_bytes([7; 16])).await.unwrap();
 }
 
@@ -327,7 +327,7 @@ async fn a_damaged_backup_is_told_and_not_taken() {
         let other = bucket.objects.remove(&chunks[0]).unwrap();
         bucket.objects.insert(chunks[1].clone(), other);
     }
-    let told = "backup volume-1/first is damaged: 1 piece is missing, 1 is not what it was";
+    let told = "backup volume-1/first is damaged: 1 chunk is missing, 1 is corrupt";
     assert_eq!(verify(&store, "first").await.unwrap_err(), told);
     assert_eq!(load(&store, "first").await.unwrap_err(), told);
     // Both are sent again, though they have not changed.
@@ -344,7 +344,7 @@ async fn what_cannot_be_is_refused_by_name() {
     assert!(refused("s3://backups", &[known, ("colour", "blue")]).contains("`colour`"));
     assert!(refused("file:///srv", &[known]).contains("`region`"));
     for url in ["memory:///", "https://s3.example.net/backups", "backups"] {
-        assert!(refused(url, &[]).contains("vault: its url is"), "{url}");
+        assert!(refused(url, &[]).contains("vault: the url must be"), "{url}");
     }
     let stores = BackupStores::new(&[]).unwrap();
     assert_eq!(stores.get("vault").err().unwrap(), "this host has no backup store vault");
@@ -356,7 +356,8 @@ async fn what_cannot_be_is_refused_by_name() {
     let small = Volume { size: Bytes::mib(1), ..volume() };
     let raw = directory.path().join("raw");
     let loaded = store.load(&small, "volume-1/x", &raw, &Client::patient()).await;
-    let told = "it needs 16.1 MiB and the volume has 1 MiB; berth volume resize volume-1 16.1MiB";
+    let told = "the backup needs 16.1 MiB, but the volume has 1 MiB; run berth volume resize \
+                volume-1 16.1MiB";
     assert_eq!(loaded.unwrap_err(), told);
     let path = directory.path().to_owned();
     drop(directory);

@@ -107,7 +107,7 @@ async fn check(address: &str) {
     bucket.delete_each(vec![chunks[0].clone(); 2]).await.unwrap();
     bucket.objects.put_opts(&chunks[1], "junk".into(), PutOptions::default()).await.unwrap();
     let damage = verify(&store, &night(3)).await.unwrap_err();
-    assert!(damage.ends_with("1 piece is missing, 1 is not what it was"), "{damage}");
+    assert!(damage.ends_with("1 chunk is missing, 1 is corrupt"), "{damage}");
     save(&store, &night(4), Some(&night(3)), &mut disk, 2).await.unwrap();
     assert_eq!(disk.read.len(), 2);
     assert_eq!(stored_chunks(&bucket).await, chunks, "the marker is gone");
