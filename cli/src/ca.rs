@@ -1,4 +1,5 @@
-//! `berth ca`: the cell's certificate authority, for cells that `berth up` did not make.
+//! `berth ca`: manages the certificate authority (CA) of a cell by hand. `berth init` and `berth
+//! up` create their own CA.
 
 use crate::verbs::{output, revocation};
 use anyhow::{Context, Result, ensure};
@@ -8,47 +9,57 @@ use berth_wire::tls::{Identity, Role};
 use clap::{Subcommand, ValueEnum};
 use std::path::{Path, PathBuf};
 
-/// Make a cell's certificate authority, issue and revoke certificates, replace the authority.
+/// Manage the certificate authority and its certificates.
 #[derive(Debug, Subcommand)]
 pub enum Verb {
-    /// Make a new authority for a new cell.
+    /// Create the certificate authority (CA) for a new cell.
+    #[command(after_help = "Examples:\n  \
+        berth ca init --directory pki")]
     Init {
-        /// Where ca.pem and ca.key are kept.
+        /// Directory in which to store ca.pem and ca.key.
         #[arg(long, value_name = "DIR", default_value = "pki")]
         directory: PathBuf,
-        /// Id of the cell [default: a fresh one].
+        /// ID of the cell [default: a random ID].
         #[arg(long)]
         cell: Option<CellId>,
     },
-    /// Issue a certificate as ROLE-ID.pem and ROLE-ID.key, in place of an older one.
+    /// Issue a certificate.
+    ///
+    /// Writes ROLE-ID.pem and ROLE-ID.key, and replaces existing files of those names.
+    #[command(after_help = "Examples:\n  \
+        berth ca issue --role client --id alice --days 30\n  \
+        berth ca issue --role scheduler --id 1 --name s1.example")]
     Issue {
-        /// The directory that `berth ca init` made.
+        /// CA directory created by `berth ca init`.
         #[arg(long, value_name = "DIR", default_value = "pki")]
         directory: PathBuf,
-        /// A client is an admin of the cell, an endpoint an operator of that endpoint alone.
+        /// Role of the certificate. A client is an admin of the cell. An endpoint is an operator of
+        /// that endpoint only.
         #[arg(long, value_enum)]
         role: RoleName,
-        /// Replica number of a scheduler; id of a host (host-…); name of an endpoint; any name for a
-        /// client.
+        /// Certificate subject: the replica number of a scheduler, the host ID (host-…) of a node,
+        /// keeper or switch, the name of an endpoint, or any name for a client.
         #[arg(long)]
         id: String,
-        /// DNS names and addresses that curl or Prometheus will use; may be given several times.
+        /// DNS name or IP address that clients such as curl and Prometheus connect to (repeatable).
         #[arg(long = "name", value_name = "NAME")]
         names: Vec<String>,
-        /// How long it is valid; keep it short for people.
+        /// Validity in days, at most 825. Use a short validity for people.
         #[arg(long, default_value_t = ISSUED_DAYS, value_parser = parse_validity)]
         days: u32,
-        /// Where the files go [default: the directory of the authority].
+        /// Output directory [default: the CA directory].
         #[arg(long, value_name = "DIR")]
         out: Option<PathBuf>,
     },
-    /// Replace the authority without an outage: once to begin, and with --finish once every process
-    /// has the new ca.pem and a new certificate.
+    /// Replace the certificate authority without an outage.
+    ///
+    /// Run this once to create the new CA. When every process has the new ca.pem and a new
+    /// certificate, run it again with --finish.
     Rotate {
-        /// The directory that `berth ca init` made.
+        /// CA directory created by `berth ca init`.
         #[arg(long, value_name = "DIR", default_value = "pki")]
         directory: PathBuf,
-        /// End the trust in the old authority.
+        /// Stop trusting the old CA.
         #[arg(long)]
         finish: bool,
     },
@@ -90,7 +101,7 @@ pub async fn run(verb: Verb) -> Result<()> {
             let cell = cell.unwrap_or_else(|| CellId::random(&mut rand::rng()));
             let authority = Authority::create(&cell.to_string(), &directory)?;
             output::line(&format!(
-                "made the authority of {} in {}; keep ca.key secret",
+                "created the certificate authority of {} in {}; keep ca.key secret",
                 authority.cell(),
                 directory.display()
             ))
@@ -119,8 +130,8 @@ pub async fn run(verb: Verb) -> Result<()> {
             require_authority(&directory)?;
             let authority = rotation::begin(&directory)?;
             output::line(&format!(
-                "{} has a new authority and trusts the old one still; now issue new certificates, \
-                 carry them and ca.pem to every process, restart one after the other, then `berth \
+                "{} has a new CA and still trusts the old one; issue new certificates, copy them \
+                 and ca.pem to every process, restart the processes one at a time, then run `berth \
                  ca rotate --finish`",
                 authority.cell()
             ))
@@ -128,8 +139,8 @@ pub async fn run(verb: Verb) -> Result<()> {
         Verb::Rotate { directory, finish: true } => {
             let authority = rotation::finish(&directory)?;
             output::line(&format!(
-                "{} trusts its new authority alone, wherever this ca.pem is; carry it to every \
-                 process and restart one after the other",
+                "the new ca.pem of {} trusts only the new CA; copy it to every process and restart \
+                 the processes one at a time",
                 authority.cell()
             ))
         }
@@ -139,8 +150,8 @@ pub async fn run(verb: Verb) -> Result<()> {
 fn require_authority(directory: &Path) -> Result<()> {
     ensure!(
         directory.join("ca.pem").exists(),
-        "{} holds no authority: name the cell's with --directory, or make one for a new cell with \
-         `berth ca init`",
+        "{} contains no certificate authority; pass the cell's CA directory with --directory, or \
+         create a CA for a new cell with `berth ca init`",
         directory.display()
     );
     Ok(())
@@ -154,11 +165,11 @@ fn check_id(role: RoleName, id: &str) -> Result<()> {
             .ok()
             .filter(|number| *number > 0 && number.to_string() == id)
             .map(drop)
-            .with_context(|| format!("--id {id}: a scheduler's id is its replica number, as 1")),
+            .with_context(|| format!("--id {id}: a scheduler's ID is its replica number")),
         RoleName::Node | RoleName::Keeper | RoleName::Switch => id
             .parse::<berth_model::HostId>()
             .map(drop)
-            .context("--id: a process of a host has that host's id"),
+            .context("--id: a node, keeper or switch uses the ID of its host"),
         RoleName::Client | RoleName::Endpoint => Ok(()),
     }
 }

@@ -10,7 +10,7 @@ pub fn now() -> Instant {
 }
 
 /// For whoever reads when something happened, and for the number of a restored cell's incarnation.
-#[expect(clippy::disallowed_methods, reason = "the time of day is told and written down")]
+#[expect(clippy::disallowed_methods, reason = "wall-clock time is displayed and stored")]
 pub fn wall() -> Timestamp {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     Timestamp(u64::try_from(since.as_millis()).unwrap_or(u64::MAX))

@@ -1,4 +1,4 @@
-//! Logs of every command: through tracing to stderr, filtered by `BERTH_LOG`.
+//! Logging for all commands: `tracing` writes to stderr, filtered by `BERTH_LOG`.
 
 use anyhow::{Context, Result};
 use std::io::IsTerminal;
@@ -11,10 +11,10 @@ pub const FILTER_VARIABLE: &str = "BERTH_LOG";
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
 pub enum LogFormat {
-    /// One line an event, for people.
+    /// One human-readable line per event.
     #[default]
     Text,
-    /// One JSON object an event.
+    /// One JSON object per event.
     Json,
 }
 

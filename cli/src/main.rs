@@ -1,5 +1,7 @@
-//! The `berth` binary: reads configuration, starts what the other crates export, talks to `/v1`.
-//! Nothing is decided here.
+//! The `berth` binary: parses the command line and runs one subcommand.
+//!
+//! Subcommands start the daemons, set up and check machines, run a local cell, and call `/v1`.
+//! Scheduling decisions are made in other crates.
 
 mod ca;
 mod clock;
@@ -21,11 +23,11 @@ use std::process::ExitCode;
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
-/// Runs containers, each a virtual machine with its own kernel, over many hosts.
+/// Run each container as a virtual machine, across clusters of hosts.
 #[derive(Debug, Parser)]
 #[command(name = "berth", version, propagate_version = true)]
 struct Arguments {
-    /// How logs are written, to stderr; BERTH_LOG filters them as RUST_LOG would.
+    /// Format of the logs on stderr. BERTH_LOG sets the filter, in RUST_LOG syntax.
     #[arg(long, global = true, value_enum, default_value = "text")]
     log_format: LogFormat,
     #[command(subcommand)]
@@ -44,13 +46,13 @@ enum Verb {
     Assets(setup::assets::Arguments),
     Up(up::arguments::UpArguments),
     Down(up::arguments::DownArguments),
-    /// Run a replica of a cell's schedulers.
+    /// Run a scheduler replica.
     Scheduler(daemon::Arguments),
-    /// Run the agent of a host.
+    /// Run the node, the agent of a host.
     Node(daemon::Arguments),
-    /// Run the keeper of a host: leases and fencing.
+    /// Run the keeper, the fencing agent of a host.
     Keeper(daemon::Arguments),
-    /// Run the switch of a host: networks of its container VMs.
+    /// Run the switch, which connects a host's container VMs.
     Switch(daemon::Arguments),
     Get(Box<verbs::get::Arguments>),
     Explain(Box<verbs::explain::Arguments>),
@@ -89,17 +91,17 @@ enum Verb {
     Restore(verbs::restore::RestoreArguments),
     Recover(verbs::restore::RecoverArguments),
     Maintenance(verbs::operate::MaintenanceArguments),
-    /// Change hosts; `berth get hosts` shows them.
+    /// Drain, shut down, fence and delete hosts.
     Host {
         #[command(subcommand)]
         verb: verbs::operate::HostVerb,
     },
-    /// Change clusters; `berth get clusters` shows them.
+    /// Create, upgrade and delete clusters.
     Cluster {
         #[command(subcommand)]
         verb: verbs::operate::ClusterVerb,
     },
-    /// Change datastores; `berth get datastores` shows them.
+    /// Drain, maintain and forget datastores.
     Datastore {
         #[command(subcommand)]
         verb: verbs::operate::DatastoreVerb,
@@ -116,17 +118,17 @@ enum Verb {
         #[command(subcommand)]
         verb: verbs::network::Verb,
     },
-    /// Change endpoints and their quotas; `berth get endpoints` shows them.
+    /// Manage endpoints and their quotas.
     Endpoint {
         #[command(subcommand)]
         verb: verbs::operate::EndpointVerb,
     },
-    /// Look at the schedulers that hold the cell's state, add, remove and replace them.
+    /// List, add, remove and replace scheduler replicas.
     Replica {
         #[command(subcommand)]
         verb: verbs::replica::Verb,
     },
-    /// Check or show configuration files.
+    /// Check configuration files or print examples.
     Config {
         #[command(subcommand)]
         verb: ConfigVerb,
@@ -149,46 +151,57 @@ enum Verb {
         #[command(subcommand)]
         case: verbs::simulate::Case,
     },
-    /// Benchmarks and simulators; not in this build.
+    /// Run benchmarks and simulators (not included in this build).
     #[cfg(not(feature = "bench"))]
     #[command(visible_alias = "simulate")]
     Bench {
         #[arg(trailing_var_arg = true, allow_hyphen_values = true, hide = true)]
         arguments: Vec<std::ffi::OsString>,
     },
-    /// Print a completion script for a shell.
+    /// Print a shell completion script.
     Completions {
+        /// Shell to generate the script for.
         shell: clap_complete::Shell,
     },
-    /// Write the man pages into a directory.
+    /// Write the man pages to a directory.
     #[command(hide = true)]
     ManPages {
+        /// Output directory.
         directory: PathBuf,
     },
-    /// Empty this host if it is shutting down; berth-shutdown.service runs it.
+    /// Drain this host at shutdown (run by berth-shutdown.service).
     #[command(hide = true)]
     ShutdownHook {
-        /// The node's configuration.
+        /// Configuration file of the node.
         #[arg(long, value_name = "FILE")]
         config: PathBuf,
     },
-    /// Print version and build.
+    /// Print the version and architecture.
     Version,
 }
 
 #[derive(Debug, Subcommand)]
 enum ConfigVerb {
-    /// Read a file as a process would, environment included, and say what is wrong with it.
+    /// Validate a configuration file.
+    ///
+    /// Reads the file as the daemon would, including overrides from the environment.
+    #[command(after_help = "Examples:\n  \
+        berth config check --role node /etc/berth/node.toml")]
     Check {
+        /// Daemon that the file configures.
         #[arg(long, value_enum)]
         role: config::Role,
+        /// Configuration file (TOML).
         file: PathBuf,
-        /// `section.key=value`, as the process would be given it.
+        /// Override a key, as `section.key=value` (repeatable).
         #[arg(long, value_name = "KEY=VALUE")]
         set: Vec<String>,
     },
-    /// Print a minimal file, with every other key explained in a comment.
+    /// Print an example configuration that documents every key.
+    #[command(after_help = "Examples:\n  \
+        berth config example --role node")]
     Example {
+        /// Daemon that the file configures.
         #[arg(long, value_enum)]
         role: config::Role,
     },

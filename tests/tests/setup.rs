@@ -131,8 +131,8 @@ fn one_command_a_machine_makes_a_cell_that_docker_reaches_over_tls() {
     let volumes = host.run("docker", &["--context", "cell", "volume", "ls", "-q"]);
     assert_eq!(volumes.expect_success("imported").trim(), "data");
 
-    refused(&first.set_up(&["init"], &[]), "has a cell already");
-    refused(&host.set_up(as_host, &[]), "has joined");
+    refused(&first.set_up(&["init"], &[]), "already has a cell");
+    refused(&host.set_up(as_host, &[]), "has already joined");
     refused(&second.local(&["context", "create"]), "authority");
     host.stop("keeper");
     host.stop("node");

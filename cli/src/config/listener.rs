@@ -1,4 +1,4 @@
-//! Where an HTTP API listens, and the rule that plain text stays on loopback.
+//! The address of an HTTP listener. Plain HTTP is allowed on loopback only.
 
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;

@@ -1,11 +1,13 @@
-//! Configuration of the long-running processes: one struct each, read from a TOML file, then from
-//! the environment (`BERTH__SECTION__KEY`), then from `--set section.key=value`; later wins.
+//! Configuration of the daemons. Each role has one struct, read from a TOML file, then from the
+//! environment (`BERTH__SECTION__KEY`), then from `--set section.key=value`. A later source
+//! overrides an earlier one.
 //!
-//! Promises: an unknown key is an error wherever it comes from; what parses is validated before
-//! anything starts; listeners between processes always have mutual TLS, and HTTP is plain on
-//! loopback only. Each role has an example file in `examples/` that names and explains every key
-//! (`berth config example`).
-//! Does not: read certificates or open sockets; that is the processes' own business.
+//! Guarantees: an unknown key is an error in every source. A configuration is validated before
+//! anything starts. Listeners between processes always use mutual TLS, and plain HTTP is allowed on
+//! loopback only. Each role has an example file in `examples/` that documents every key (`berth
+//! config example`).
+//!
+//! The daemons read certificates and open sockets themselves.
 
 mod coercion;
 pub mod keeper;
@@ -38,7 +40,7 @@ pub enum ConfigError {
         #[source]
         source: Box<config::ConfigError>,
     },
-    #[error("`--set {0}` must read `section.key=value`")]
+    #[error("`--set {0}` must have the form `section.key=value`")]
     Override(String),
     #[error("{path}: {reason}")]
     Invalid { path: PathBuf, reason: String },

@@ -1,4 +1,5 @@
-//! Host names in place of addresses. They are looked up once, when a process or a command starts.
+//! Resolves host names that are given in place of addresses. They are resolved once, when a process
+//! or a command starts.
 
 use super::Role;
 use config::{Value, ValueKind};
@@ -22,8 +23,8 @@ pub fn ip(host: &str) -> Result<IpAddr, String> {
     let best = all(host)?.into_iter().min_by_key(|ip| (ip.is_loopback(), ip.is_ipv6()));
     match best {
         Some(OWN_NAME) if host.parse::<IpAddr>().is_err() => Err(format!(
-            "`{host}` is {OWN_NAME} here, which no other machine reaches; correct /etc/hosts, or \
-             give the address"
+            "`{host}` resolves to {OWN_NAME}, which other machines cannot reach; correct \
+             /etc/hosts or use an IP address"
         )),
         best => best.ok_or_else(|| format!("`{host}` has no address")),
     }
@@ -99,7 +100,7 @@ fn replace(value: &mut Value, one_is_enough: bool) -> Result<(), String> {
         if is_malformed || !one_is_enough || table.is_empty() {
             return Err(reason);
         }
-        crate::up::progress::line(&format!("warning: a scheduler is left out: {reason}"));
+        crate::up::progress::line(&format!("warning: skipping a scheduler: {reason}"));
     }
     Ok(())
 }

@@ -103,17 +103,17 @@ impl NodesSection {
     fn validate(&self) -> Result<(), String> {
         match self.advertise {
             None if self.listen.ip().is_unspecified() => Err(format!(
-                "nodes.listen is {}, which no node can dial; say in nodes.advertise where they reach \
-                 this replica",
+                "nodes.listen is {}, which nodes cannot connect to; set nodes.advertise to this \
+                 replica's address",
                 self.listen
             )),
             Some(told) if told.ip().is_unspecified() || told.port() == 0 => {
-                Err(format!("nodes.advertise is {told}, which no node can dial"))
+                Err(format!("nodes.advertise is {told}, which nodes cannot connect to"))
             }
             Some(_) | None => Ok(()),
         }?;
         if !(1000..=600_000).contains(&self.silent_after_ms) {
-            return Err("nodes.silent_after_ms must lie in 1000 to 600000".to_owned());
+            return Err("nodes.silent_after_ms must be from 1000 to 600000".to_owned());
         }
         Ok(())
     }
@@ -151,14 +151,14 @@ impl Default for PlanningSection {
 impl PlanningSection {
     fn validate(&self) -> Result<(), String> {
         if !(1..=64).contains(&self.planners) {
-            return Err("planning.planners must lie in 1 to 64".to_owned());
+            return Err("planning.planners must be from 1 to 64".to_owned());
         }
         if !(1 << 10..=1 << 20).contains(&self.queue_items) {
-            return Err("planning.queue_items must lie in 1024 to 1048576".to_owned());
+            return Err("planning.queue_items must be from 1024 to 1048576".to_owned());
         }
         match self.max_hold_ms {
             Some(most) if !(1000..=31_622_400_000).contains(&most) => {
-                Err("planning.max_hold_ms must lie in 1000 to 31622400000".to_owned())
+                Err("planning.max_hold_ms must be from 1000 to 31622400000".to_owned())
             }
             Some(_) | None => Ok(()),
         }
@@ -206,7 +206,7 @@ impl BackupSection {
 
     fn validate(&self) -> Result<(), String> {
         if !(1..=43_200).contains(&self.every_minutes) {
-            return Err("backup.every_minutes must lie in 1 to 43200".to_owned());
+            return Err("backup.every_minutes must be from 1 to 43200".to_owned());
         }
         if self.keep == 0 {
             return Err("backup.keep must be at least 1".to_owned());
@@ -324,7 +324,7 @@ impl ClusterSection {
         for (key, value, range) in ranges {
             if !range.contains(&value) {
                 return Err(format!(
-                    "clusters.{key} of `{}` is {value}; it must lie in {} to {}",
+                    "clusters.{key} of `{}` is {value}; it must be from {} to {}",
                     self.name,
                     range.start(),
                     range.end()
@@ -344,7 +344,7 @@ impl SchedulerConfig {
             .map(|(number, address)| match number.parse::<u64>() {
                 Ok(number) if number > 0 => Ok((number, *address)),
                 Ok(_) | Err(_) => {
-                    Err(format!("raft.peers: `{number}` is not the number of a replica"))
+                    Err(format!("raft.peers: `{number}` is not a replica number"))
                 }
             })
             .collect()
@@ -358,8 +358,8 @@ impl Configuration for SchedulerConfig {
         let peers = self.peers()?;
         if !peers.is_empty() && !peers.contains_key(&self.replica) {
             return Err(format!(
-                "replica {} is not in raft.peers; add its address there, or take raft.peers away if it \
-                 is to join a running cell",
+                "replica {} is not in raft.peers; add its address, or remove raft.peers to join a \
+                 running cell",
                 self.replica
             ));
         }
@@ -368,8 +368,8 @@ impl Configuration for SchedulerConfig {
         }
         if !peers.is_empty() && peers.len() % 2 == 0 {
             return Err(format!(
-                "raft.peers names {} replicas; an even number survives no more losses than one \
-                 less, so use an odd one",
+                "raft.peers lists {} replicas; use an odd number, because an even number tolerates \
+                 no more failures than one replica fewer",
                 peers.len()
             ));
         }
@@ -382,11 +382,11 @@ impl Configuration for SchedulerConfig {
             return Err(format!("renewal.api: `{url}` must have the form https://host:port"));
         }
         if let Some((host, _)) = self.fence.iter().find(|(_, words)| words.is_empty()) {
-            return Err(format!("fence.{host} is empty; name a program, then its arguments"));
+            return Err(format!("fence.{host} is empty; list a program and its arguments"));
         }
         self.backup.as_ref().map_or(Ok(()), BackupSection::validate)?;
         if self.clusters.is_empty() {
-            return Err("clusters is empty; name at least one".to_owned());
+            return Err("clusters is empty; define at least one cluster".to_owned());
         }
         self.clusters.iter().try_for_each(ClusterSection::validate)
     }

@@ -1,4 +1,4 @@
-//! Which certificate a process speaks with.
+//! The certificate files of a process.
 
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;

@@ -9,5 +9,5 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     let config: KeeperConfig = config::load(&arguments.config, &arguments.set)?;
     berth_node::keeper::run(config, async move { end.received().await })
         .await
-        .context("the keeper cannot go on")
+        .context("the keeper failed")
 }

@@ -1,5 +1,5 @@
-//! The long-running processes: each reads its configuration, starts what its crate exports, and
-//! ends cleanly at SIGTERM or SIGINT.
+//! The daemons: scheduler, node, keeper and switch. Each reads its configuration, starts the code
+//! that its crate exports, and shuts down cleanly on SIGTERM or SIGINT.
 
 pub mod keeper;
 pub mod node;
@@ -12,16 +12,16 @@ use anyhow::{Context, Result};
 use std::path::PathBuf;
 use tokio::signal::unix::{SignalKind, signal};
 
-/// How every process is started.
+/// Arguments common to all daemons.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Arguments {
-    /// TOML file; `berth config example` prints one.
+    /// Configuration file (TOML). `berth config example` prints an example.
     #[arg(long, value_name = "FILE")]
     pub config: PathBuf,
-    /// Overrides a key of the file and of the environment; may be given several times.
+    /// Override a key from the file or the environment (repeatable).
     #[arg(long, value_name = "KEY=VALUE")]
     pub set: Vec<String>,
-    /// Become the leader of a session of its own, so that no terminal's signals arrive.
+    /// Start a new session, to detach from the terminal's signals.
     #[arg(long, hide = true)]
     pub own_session: bool,
 }
@@ -44,7 +44,7 @@ pub fn run<F: Future<Output = Result<()>>>(
 pub fn make_session() -> Result<()> {
     match rustix::process::setsid() {
         Ok(_) | Err(rustix::io::Errno::PERM) => Ok(()),
-        Err(error) => Err(error).context("cannot make a session"),
+        Err(error) => Err(error).context("cannot create a session"),
     }
 }
 
@@ -53,11 +53,11 @@ fn raise_open_files() {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
     let maximum = getrlimit(Resource::Nofile).maximum;
     if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }) {
-        tracing::warn!(%error, "the limit of open files stays as it is");
+        tracing::warn!(%error, "cannot raise the open file limit");
     }
 }
 
-/// Waits for SIGTERM or SIGINT. Call it early: until then they end the process at once.
+/// Waits for SIGTERM or SIGINT. Create it early: until then, either signal kills the process.
 pub struct EndSignal {
     terminate: tokio::signal::unix::Signal,
     interrupt: tokio::signal::unix::Signal,

@@ -1,4 +1,4 @@
-//! `berth node`: the agent of a host. At its end the container VMs go on.
+//! `berth node`: the host agent. Container VMs keep running when it exits.
 
 use super::renewal::{self, Issuer};
 use super::{Arguments, EndSignal, raise_open_files};
@@ -11,10 +11,10 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     raise_open_files();
     let config: NodeConfig = config::load(&arguments.config, &arguments.set)?;
     let (settings, files) = (config.clone().validate()?, config.tls.files());
-    let tls = Tls::load(&files).context("cannot use the certificate")?;
+    let tls = Tls::load(&files).context("cannot load the certificate")?;
     let issuer = async move || Issuer::Schedulers(renewal::schedulers_of_node(&config));
     actix_rt::spawn(renewal::keep_renewed(tls.clone(), files, issuer));
     berth_node::run_with(settings, tls, async move { end.received().await })
         .await
-        .context("the node cannot go on")
+        .context("the node failed")
 }

@@ -33,7 +33,7 @@ pub async fn keep_renewed(tls: Tls, files: TlsFiles, issuer: impl AsyncFn() -> I
         if days < DAYS_BEFORE {
             match renew(&tls, &files, issuer().await).await {
                 Ok(()) => {
-                    tracing::info!(days = days_left(&tls), "the certificate is renewed");
+                    tracing::info!(days = days_left(&tls), "certificate renewed");
                     retry = FIRST_RETRY;
                 }
                 Err(error) => {

@@ -14,7 +14,7 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     let mut end = EndSignal::listen()?;
     raise_open_files();
     let config: SchedulerConfig = config::load(&arguments.config, &arguments.set)?;
-    let tls = Tls::load(&config.tls.files()).context("cannot use the certificate")?;
+    let tls = Tls::load(&config.tls.files()).context("cannot load the certificate")?;
     let registry = Registry::new();
     let api_metrics = ApiMetrics::register(&registry).context("cannot register metrics")?;
     let listeners = (
@@ -60,21 +60,21 @@ pub async fn run(arguments: Arguments) -> Result<()> {
         api = %api.address(),
         docker = %docker.address(),
         nodes = %config.nodes.listen,
-        "scheduler serves"
+        "scheduler started"
     );
 
     let stopped = tokio::select! {
         () = end.received() => None,
         reason = scheduler.stopped() => Some(reason),
     };
-    tracing::info!("scheduler ends");
+    tracing::info!("scheduler shutting down");
     docker.shutdown().await;
     api.shutdown().await;
     // Hands leadership over first, so that the others need no election timeout.
     scheduler.shutdown().await;
     match stopped {
         None => Ok(()),
-        Some(reason) => anyhow::bail!("the replica cannot go on: {reason}"),
+        Some(reason) => anyhow::bail!("the replica failed: {reason}"),
     }
 }
 

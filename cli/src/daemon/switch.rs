@@ -10,5 +10,5 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     let config: SwitchConfig = config::load(&arguments.config, &arguments.set)?;
     berth_node::switch::run(config, async move { end.received().await })
         .await
-        .context("the switch cannot go on")
+        .context("the switch failed")
 }

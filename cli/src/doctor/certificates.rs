@@ -12,19 +12,20 @@ pub fn check(machine: &Machine) -> Vec<Finding> {
     let finding = |(role, files)| match Tls::load(&files).as_ref().map(days_left) {
         // A renewal is tried every hour.
         Ok(days) if days + 1 >= DAYS_BEFORE => {
-            ok(CHECK, format!("the {role}'s is valid for {days} days"))
+            ok(CHECK, format!("the {role}'s certificate is valid for {days} days"))
         }
         Ok(days) => warning(
             CHECK,
-            format!("the {role}'s expires in {days} days"),
+            format!("the {role}'s certificate expires in {days} days"),
             format!(
-                "`journalctl -u berth-{role}` says why it is not renewed; a scheduler needs `join.authority`"
+                "see `journalctl -u berth-{role}` for the renewal error; one scheduler needs \
+                 `join.authority`"
             ),
         ),
         Err(error) => failure(
             CHECK,
             error.to_string(),
-            "check the clock; docs/security.md says how to replace a certificate",
+            "check the clock; to replace a certificate, see docs/certificates.md",
         ),
     };
     scheduler.into_iter().chain(node).map(finding).collect()

@@ -1,4 +1,4 @@
-//! Checks of what runs container VMs: QEMU, KVM, the jail, control groups, the watchdog; and the clock.
+//! Checks of the host: QEMU, KVM, the jail, control groups, the watchdog and the clock.
 
 use super::{Finding, Machine, Stage, failure, ok, warning};
 use crate::config::{KeeperConfig, NodeConfig};
@@ -28,7 +28,7 @@ pub async fn check(node: &NodeConfig, machine: &Machine, stage: Stage) -> Vec<Fi
 fn agreement(node: &NodeConfig, machine: &Machine) -> Finding {
     const CHECK: &str = "configuration";
     let (Some(keeper), Some(switch)) = (&machine.keeper, &machine.switch) else {
-        let fix = "write both; `berth config example` prints them";
+        let fix = "create both files; `berth config example` prints examples";
         return failure(CHECK, "a host needs a valid keeper.toml and switch.toml", fix);
     };
     let places = |all: &[berth_node::datastore::DatastoreOptions]| {
@@ -88,9 +88,9 @@ fn kvm(node: &NodeConfig) -> Finding {
         {
             let fix = "check `dmesg` and nested virtualisation; then delete accelerator.json in \
                        the node's state_directory and restart the node";
-            return warning(CHECK, "no guest came up under KVM, so guests are emulated", fix);
+            return warning(CHECK, "no guest booted under KVM, so guests are emulated", fix);
         }
-        return ok(CHECK, "/dev/kvm opens");
+        return ok(CHECK, "/dev/kvm is accessible");
     };
     let cpu = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
     let fix = if error.kind() == std::io::ErrorKind::PermissionDenied {
@@ -113,7 +113,7 @@ fn kvm(node: &NodeConfig) -> Finding {
 fn jail(node: &NodeConfig) -> Finding {
     const CHECK: &str = "jail";
     let Err(error) = qemu::check_jail(&node.run_directory) else {
-        return ok(CHECK, "QEMU gets a root directory, a user and namespaces of its own");
+        return ok(CHECK, "QEMU runs with its own root directory, user and namespaces");
     };
     let fix = "run the node as root, with all capabilities and outside a container";
     match node.allow_unconfined || !rustix::process::geteuid().is_root() {
@@ -144,7 +144,7 @@ fn cgroups(node: &NodeConfig, stage: Stage) -> Finding {
         let fix = format!("set cgroup_parent = \"{}\"", crate::setup::configs::CGROUP);
         return warning(
             CHECK,
-            "container VMs are outside systemd's tree and outweigh the services",
+            "container VMs are outside systemd's cgroup tree and can starve the services",
             fix,
         );
     }
@@ -173,7 +173,7 @@ fn watchdog(keeper: &KeeperConfig) -> Finding {
         failure(
             CHECK,
             format!("{shown} does not exist"),
-            "load its driver, also in /etc/modules-load.d",
+            "load its driver, and add the driver to /etc/modules-load.d",
         )
     } else if watchdog::attribute(device, "nowayout") == "1" {
         failure(CHECK, format!("{shown} cannot be disarmed"), "load its driver with nowayout=0")
@@ -198,7 +198,7 @@ pub fn clock() -> Finding {
             warning("clock", "not synchronised; certificates and tokens depend on it", fix)
         }
         Some(_) | None => {
-            warning("clock", "timedatectl cannot say whether it is synchronised", fix)
+            warning("clock", "timedatectl does not report the synchronisation status", fix)
         }
     }
 }

@@ -1,7 +1,8 @@
-//! `berth doctor`: checks a machine for what berth needs of it, and says how to fix each finding.
+//! `berth doctor`: checks that a machine meets berth's requirements, and suggests a fix for each
+//! problem.
 //!
-//! It starts no guest and changes no setting. It writes a probe file to each datastore, and makes the jail's
-//! directory. Each file has the checks of one subject.
+//! It starts no guest and changes no setting. It writes a probe file to each datastore and creates
+//! the jail's directory. Each submodule holds the checks of one subject.
 
 mod certificates;
 mod host;
@@ -19,13 +20,16 @@ use berth_model::notation::escape_line;
 use serde::Serialize;
 use std::path::{Path, PathBuf};
 
-/// Check this machine, and say how to fix what is wrong.
+/// Check this machine and suggest fixes.
 ///
-/// A machine that is not set up yet is checked as a host with default settings. The exit status is 1 if a check
-/// fails; a warning does not count.
+/// A machine that is not set up yet is checked as a host with default settings. The exit status is
+/// 1 if a check fails. Warnings do not affect it.
 #[derive(Clone, Debug, clap::Args)]
+#[command(after_help = "Examples:\n  \
+    berth doctor\n  \
+    berth doctor --output json")]
 pub struct Arguments {
-    /// How the findings are shown.
+    /// Output format.
     #[arg(long, short, value_enum, default_value = "table")]
     output: Format,
     #[command(flatten)]
@@ -58,6 +62,7 @@ enum Level {
     Failure,
 }
 
+/// The result of one check, with a suggested fix if it did not pass.
 #[derive(Debug, Serialize)]
 pub struct Finding {
     check: &'static str,

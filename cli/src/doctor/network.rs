@@ -1,4 +1,4 @@
-//! Checks of the network: ports, the way to the schedulers, and the MTU.
+//! Checks of the network: ports, connectivity to the schedulers, and the MTU.
 
 use super::{Finding, Machine, Stage, failure, interfaces, ok, warning};
 use crate::config::Role;
@@ -31,11 +31,11 @@ pub fn check(machine: &Machine, stage: Stage) -> Vec<Finding> {
     if let Some(node) = machine.node.as_ref().filter(|_| stage == Stage::Installed) {
         let answers = |at: &&SocketAddr| TcpStream::connect_timeout(at, CONNECT_TIMEOUT).is_ok();
         findings.push(match node.schedulers.values().find(answers) {
-            Some(address) => ok("schedulers", format!("{address} answers")),
+            Some(address) => ok("schedulers", format!("{address} responds")),
             None => failure(
                 "schedulers",
-                "none of `schedulers` in node.toml answers",
-                "start them, and open the ports in docs/hosts.md",
+                "no scheduler listed in node.toml responds",
+                "start the schedulers, and open the ports listed in docs/hosts.md",
             ),
         });
     }
@@ -67,12 +67,12 @@ fn port(role: Role, address: SocketAddr, stage: Stage) -> Option<Finding> {
         (Err(_), _) if is_taken => failure(
             "ports",
             format!("{address} is in use"),
-            "end the program that `ss -lntup` shows, or choose another --port-base",
+            "stop the program that `ss -lntup` shows, or choose another --port-base",
         ),
         (Err(error), _) => failure(
             "ports",
             format!("the {role} cannot listen on {address}: {error}"),
-            "give this machine a fixed address, and name that one",
+            "give this machine a static address, and use that address",
         ),
     })
 }
@@ -80,12 +80,12 @@ fn port(role: Role, address: SocketAddr, stage: Stage) -> Option<Finding> {
 fn mtu(interface: &str, mtu: u32, is_ipv6: bool) -> Finding {
     let fits = mtu.saturating_sub(if is_ipv6 { 120 } else { 100 });
     if fits >= NETWORK_MTU {
-        return ok("mtu", format!("{interface} has {mtu}"));
+        return ok("mtu", format!("{interface} has MTU {mtu}"));
     }
     let fix = format!("raise it, or create networks with -o com.docker.network.driver.mtu={fits}");
     warning(
         "mtu",
-        format!("{interface} has {mtu}, so full frames between hosts are fragmented"),
+        format!("{interface} has MTU {mtu}, so full frames between hosts are fragmented"),
         fix,
     )
 }

@@ -21,7 +21,7 @@ pub fn check(node: &NodeConfig, to_be_made: Option<&Path>) -> Vec<Finding> {
         let ((tell, answer), own) = (std::sync::mpsc::channel(), datastore.clone());
         std::thread::spawn(move || tell.send(examine(&own)));
         findings.extend(answer.recv_timeout(TIMEOUT).unwrap_or_else(|_| {
-            let found = format!("{}: {} does not answer", datastore.name, datastore.path.display());
+            let found = format!("{}: {} is unresponsive", datastore.name, datastore.path.display());
             vec![failure(CHECK, found, "check its server and the network")]
         }));
     }
@@ -31,7 +31,7 @@ pub fn check(node: &NodeConfig, to_be_made: Option<&Path>) -> Vec<Finding> {
 fn examine(DatastoreOptions { name, path, .. }: &DatastoreOptions) -> Vec<Finding> {
     let Some(path) = path.canonicalize().ok().filter(|path| path.is_dir()) else {
         let found = format!("{name}: {} is not a directory", path.display());
-        return vec![failure(CHECK, found, "mount it, or make the directory")];
+        return vec![failure(CHECK, found, "mount or create the directory")];
     };
     let mounts = mounts::here().unwrap_or_default();
     let mount = mounts::holding(&mounts, &path);
@@ -64,7 +64,7 @@ fn try_locks(directory: &Path) -> io::Result<()> {
         let files = [File::create_new(&path)?, File::options().write(true).open(&path)?];
         locks::lock_byte(&files[0], 0)?;
         match locks::lock_byte(&files[1], 0) {
-            Ok(()) => Err(io::Error::other("two have got the same lock")),
+            Ok(()) => Err(io::Error::other("the same lock was granted twice")),
             Err(_) => Ok(()),
         }
     })();
@@ -75,7 +75,7 @@ fn mount_options(name: &str, mount: &Mount) -> Vec<Finding> {
     if mount.kind == "tmpfs" {
         return vec![warning(
             CHECK,
-            format!("{name}: on tmpfs, which a reboot empties"),
+            format!("{name}: on tmpfs, so its data is lost at reboot"),
             "use a disk",
         )];
     }
@@ -99,7 +99,7 @@ fn mount_options(name: &str, mount: &Mount) -> Vec<Finding> {
         }
     }
     if !["lookupcache=pos", "lookupcache=none"].iter().any(|option| mount.has(option)) {
-        let found = format!("{name}: files that other hosts make may seem missing for a minute");
+        let found = format!("{name}: files created by other hosts may be invisible for a minute");
         findings.push(warning(CHECK, found, "mount it with lookupcache=positive"));
     }
     if !mount.has("vers=4.2") {

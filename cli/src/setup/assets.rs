@@ -14,17 +14,21 @@ use std::path::{Path, PathBuf};
 const AGENT: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/agent"));
 const DIRECTORY: &str = "guest";
 
-/// Prepare or update this host's guest kernel and initramfs; print their directory.
+/// Install or update the guest kernel and initramfs.
 ///
-/// The kernel is Debian's cloud kernel. Its package is unpacked, never installed. Container VMs that start after the
-/// node's next restart use the new assets.
+/// Prints the directory that contains them. The kernel is Debian's cloud kernel, whose package is
+/// unpacked but not installed. Container VMs that start after the node's next restart use the new
+/// assets.
 #[derive(Clone, Debug, clap::Args)]
+#[command(after_help = "Examples:\n  \
+    berth assets\n  \
+    berth assets --update")]
 pub struct Arguments {
-    /// Fetch the distribution's newest cloud kernel, if that is newer.
+    /// Download the distribution's latest cloud kernel, if it is newer.
     #[arg(long)]
     update: bool,
-    /// Use the kernel in this Debian package until the next --update; give a package with its modules too, if
-    /// they have one of their own.
+    /// Use the kernel from this Debian package until the next --update. Repeat the flag if the
+    /// modules are in a separate package.
     #[arg(long, value_name = "FILE", conflicts_with = "update")]
     kernel_package: Vec<PathBuf>,
     #[command(flatten)]
@@ -41,7 +45,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     arguments.layout.make_directories()?;
     let installed = install(&arguments.layout.state(DIRECTORY), source)?;
     let after = match installed.has_changed {
-        true => "a node that runs uses it after `systemctl restart berth-node`",
+        true => "run `systemctl restart berth-node` to use it",
         false => "nothing has changed",
     };
     progress::line(&format!("the guest kernel is {}; {after}", installed.release));
@@ -59,7 +63,7 @@ pub(super) fn for_host(layout: &Layout) -> Result<()> {
     let installed = install(&root, source).or_else(|error| {
         let places = [packaged()?, directory(layout)];
         ensure!(places.iter().any(|place| Kernel::in_assets(place).is_some()), error);
-        progress::line(&format!("{error:#}; using the kernel that is here"));
+        progress::line(&format!("{error:#}; using the existing kernel"));
         install(&root, Source::Present)
     })?;
     progress::line(&format!("the guest kernel is {}", installed.release));
@@ -75,7 +79,7 @@ pub fn for_up() -> Result<PathBuf> {
 fn install(root: &Path, source: Source<'_>) -> Result<Installed> {
     ensure!(
         !AGENT.is_empty(),
-        "this development build cannot make the guest assets; `cargo xtask assets` prints a \
+        "this development build cannot create the guest assets; `cargo xtask assets` prints a \
          directory for --assets or assets_directory"
     );
     install::install(root, AGENT, source, &packaged()?, &Apt::new(false)).context(
@@ -86,6 +90,6 @@ fn install(root: &Path, source: Source<'_>) -> Result<Installed> {
 
 /// Of the package and the tarball: `bin/berth` and `share/berth/assets` have the same prefix.
 fn packaged() -> Result<PathBuf> {
-    let program = std::env::current_exe().context("cannot find this program")?;
+    let program = std::env::current_exe().context("cannot find the berth executable")?;
     Ok(program.ancestors().nth(2).unwrap_or(Path::new("/")).join("share/berth/assets"))
 }

@@ -27,33 +27,33 @@ const METRICS: u16 = 61;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, clap::Args)]
 pub struct Options {
-    /// This machine's address, or a host name for it, at which the others reach it [default: that of the
+    /// IP address or host name at which other machines reach this one [default: the address of the
     /// interface with the default route].
     #[arg(long, value_name = "ADDRESS")]
     pub advertise: Option<String>,
-    /// The host's name in the cell [default: the machine's host name].
+    /// Name of the host in the cell [default: the machine's host name].
     #[arg(long)]
     pub name: Option<String>,
-    /// The host's cluster [default: the cell's only one].
+    /// Cluster to put the host in [default: the cell's only cluster].
     #[arg(long)]
     pub cluster: Option<String>,
-    /// A directory for images, disks and volumes; may be given several times. One that hosts share has the same
-    /// name on each [default: HOST-local=/var/lib/berth/datastore].
+    /// Directory for images, disks and volumes (repeatable). A shared datastore must have the same
+    /// name on every host [default: HOST-local=/var/lib/berth/datastore].
     #[arg(long = "datastore", value_name = "NAME=DIR", value_parser = parse_datastore)]
     pub datastores: Vec<(String, PathBuf)>,
-    /// A watchdog device, such as /dev/watchdog, which resets the host if its keeper fails.
+    /// Watchdog device, such as /dev/watchdog, that resets the host if its keeper fails.
     #[arg(long, value_name = "DEVICE")]
     pub watchdog: Option<PathBuf>,
-    /// Another key for the node's configuration; may be given several times.
+    /// Set a key in the node's configuration (repeatable).
     #[arg(long, value_name = "KEY=VALUE")]
     pub set: Vec<String>,
-    /// Listen on this port plus 1, 11, 21, 31, 50 and 61 [default: 7100].
+    /// Base port. The services listen on this port plus 1, 11, 21, 31, 50 and 61 [default: 7100].
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1024..=65_400))]
     pub port_base: Option<u16>,
 }
 
 fn parse_datastore(text: &str) -> Result<(String, PathBuf), String> {
-    let (name, path) = text.split_once('=').ok_or("write it as NAME=DIR")?;
+    let (name, path) = text.split_once('=').ok_or("expected NAME=DIR")?;
     Ok((name.to_owned(), std::path::absolute(path).map_err(|error| error.to_string())?))
 }
 
@@ -82,7 +82,7 @@ impl Plan {
             Some(host) => names::ip(host).map_err(|reason| anyhow!("--advertise: {reason}"))?,
             None => interfaces::main_address(),
         };
-        ensure!(!ip.is_unspecified(), "--advertise: {ip} is not an address that others can dial");
+        ensure!(!ip.is_unspecified(), "--advertise: other machines cannot connect to {ip}");
         let own = rustix::system::uname().nodename().to_string_lossy().into_owned();
         let short = || own.split('.').next().unwrap_or_default().to_owned();
         Ok(Plan { layout, name: options.name.clone().unwrap_or_else(short), options, ip })
@@ -208,7 +208,7 @@ impl Plan {
             if *role == Role::Node && self.options.datastores.is_empty() {
                 let datastore = self.layout.state("datastore");
                 std::fs::create_dir_all(&datastore)
-                    .with_context(|| format!("cannot make {}", datastore.display()))?;
+                    .with_context(|| format!("cannot create {}", datastore.display()))?;
             }
             let file = self.layout.config(*role);
             replace_file(&file, text.as_bytes())?;
@@ -226,7 +226,7 @@ fn text(role: Role, file: &Value) -> Result<(Role, String)> {
 
 /// A value that is not TOML is text.
 fn set(file: &mut Value, setting: &str) -> Result<()> {
-    let (key, text) = setting.split_once('=').context("write it as KEY=VALUE")?;
+    let (key, text) = setting.split_once('=').context("expected KEY=VALUE")?;
     let value = toml::from_str::<Value>(&format!("value = {text}"));
     let mut place = file;
     for name in key.split('.') {

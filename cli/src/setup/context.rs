@@ -1,6 +1,7 @@
-//! `berth context create`: a certificate for a user, stored as a Docker context.
+//! `berth context create`: issues a certificate for a user and stores it as a Docker context.
 //!
-//! Files in another user's home are written with that user's rights, so no link there can lead root astray.
+//! Files in another user's home directory are written with that user's privileges, so a symbolic
+//! link there cannot redirect a write by root.
 
 use super::Layout;
 use crate::config::{self, Role, SchedulerConfig};
@@ -24,29 +25,36 @@ use std::process::Command;
 const DEFAULT_NAME: &str = "berth";
 const ENGINE_SOCKET: &str = "/var/run/docker.sock";
 
-/// Give users access to the cell's Docker endpoint.
+/// Create Docker contexts that give users access to the cell.
 #[derive(Clone, Debug, clap::Subcommand)]
 pub enum Verb {
-    /// Issue a certificate and write a Docker context with it. Run this where `berth init` ran.
+    /// Issue a certificate and store it as a Docker context.
+    ///
+    /// Run this on the machine where `berth init` ran.
+    #[command(after_help = "Examples:\n  \
+        berth context create --user alice\n  \
+        berth context create --user alice --admin\n  \
+        berth context create prod --user bob --file bob.tar --days 90")]
     Create(Create),
 }
 
 #[derive(Clone, Debug, clap::Args)]
 pub struct Create {
-    /// The context's name; one that exists is replaced.
+    /// Name of the context. An existing context of this name is replaced.
     #[arg(default_value = DEFAULT_NAME, value_parser = parse_name)]
     name: String,
-    /// Whose it is: a user of this machine, or with --file any name [default: you].
+    /// User to create the context for: a local user, or any name with --file [default: the current
+    /// user].
     #[arg(long)]
     user: Option<String>,
-    /// Make the user an admin of the cell, and `berth` use the certificate too. Otherwise the certificate is
-    /// good for the Docker endpoint alone.
+    /// Make the user an admin of the cell, and configure `berth` to use the certificate. Without
+    /// this flag, the certificate is valid only for the Docker endpoint.
     #[arg(long)]
     admin: bool,
     /// Write an archive for `docker context import NAME FILE` on another machine.
     #[arg(long, value_name = "FILE")]
     file: Option<PathBuf>,
-    /// How long the certificate is valid.
+    /// Validity of the certificate in days, at most 825.
     #[arg(long, default_value_t = ISSUED_DAYS, value_parser = crate::ca::parse_validity)]
     days: u32,
     #[command(flatten)]
@@ -81,7 +89,7 @@ pub fn run(Verb::Create(create): Verb) -> Result<()> {
             .with_context(|| format!("cannot write {}", file.display()))?;
         let (name, file) = (&create.name, file.display());
         progress::line(&format!(
-            "{file} holds a private key; use it with `docker context import {name} {file}`"
+            "{file} contains a private key; import it with `docker context import {name} {file}`"
         ));
         return Ok(());
     }
@@ -91,9 +99,9 @@ pub fn run(Verb::Create(create): Verb) -> Result<()> {
         .act(|| store(&context, &user))
         .with_context(|| format!("cannot write in {}", user.home.display()))?;
     progress::line(&match is_current {
-        true => format!("docker uses the context {} for {}", context.name, user.name),
+        true => format!("{} is the current Docker context of {}", context.name, user.name),
         false => format!(
-            "{} selects the new context with `docker context use {}`",
+            "{} can select the new context with `docker context use {}`",
             user.name, context.name
         ),
     });
@@ -122,7 +130,8 @@ pub(super) fn reachable(listen: SocketAddr) -> SocketAddr {
 
 fn issue(create: &Create, holder: &str) -> Result<DockerContext> {
     let elsewhere =
-        "this machine does not have the cell's authority; run this where `berth init` ran";
+        "this machine does not have the cell's certificate authority; run this where `berth init` \
+         ran";
     let file = create.layout.config(Role::Scheduler);
     ensure!(file.exists(), elsewhere);
     let scheduler: SchedulerConfig = config::load(&file, &[])?;

@@ -1,7 +1,7 @@
-//! `berth init`: founds a cell on this machine, which is its first scheduler and, unless told otherwise, a host.
+//! `berth init`: creates a cell. This machine becomes its first scheduler and, by default, a host.
 //!
-//! Checks come before any change. The scheduler's configuration is written last, and a machine that has one is
-//! only started: so a run that was cut off can be repeated.
+//! All checks run before any change. The scheduler's configuration is written last, and a machine
+//! that has one is only started, so an interrupted run can be repeated.
 
 use super::configs::{API, Cell, DEFAULT, Files, NODES, Options, Plan};
 use super::{Layout, START_TIMEOUT, assets, check_first, context, systemd};
@@ -22,21 +22,26 @@ use berth_wire::tls::{self, Identity, Tls};
 /// Machines that may join with the printed token.
 const HOSTS_PER_TOKEN: u32 = 100;
 
-/// Found a cell on this machine, and print the commands for the others.
+/// Create a cell on this machine.
 ///
-/// Checks the machine, writes /etc/berth, starts the services, and gives you a Docker context. On a machine that has
-/// a cell already, it starts what is not running and prints new commands.
+/// Checks the machine, writes /etc/berth, starts the services, creates a Docker context for you,
+/// and prints the `berth join` commands for other machines. If the machine already has a cell, this
+/// starts any stopped services and prints new join commands.
 #[derive(Clone, Debug, clap::Args)]
+#[command(after_help = "Examples:\n  \
+    berth init\n  \
+    berth init --advertise 192.0.2.1 --datastore shared=/mnt/shared\n  \
+    berth init --no-host")]
 pub struct Arguments {
-    /// Only a scheduler: run no container VMs here.
+    /// Set up only a scheduler, and run no container VMs on this machine.
     #[arg(long, conflicts_with_all = ["datastores", "watchdog", "set"])]
     no_host: bool,
     #[command(flatten)]
     options: Options,
-    /// Write the configuration, and start nothing.
+    /// Write the configuration without starting the services.
     #[arg(long)]
     no_start: bool,
-    /// Go on although a check of `berth doctor` fails.
+    /// Continue even if a `berth doctor` check fails.
     #[arg(long)]
     ignore_checks: bool,
     #[command(flatten)]
@@ -53,7 +58,7 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     if file.exists() {
         ensure!(
             arguments.options == Options::default() && !arguments.no_host,
-            "this machine has a cell already; edit the files in {}, or run `berth init` without \
+            "this machine already has a cell; edit the files in {}, or run `berth init` without \
              options to start it",
             layout.etc().display()
         );
@@ -61,7 +66,7 @@ pub async fn run(arguments: Arguments) -> Result<()> {
         found(&arguments).await?;
     }
     let scheduler: SchedulerConfig = config::load(&file, &[])?;
-    ensure!(scheduler.join.is_some(), "this scheduler has no authority; run this on the first");
+    ensure!(scheduler.join.is_some(), "this scheduler has no CA; run this on the first one");
     let all = [Role::Scheduler, Role::Keeper, Role::Switch, Role::Node].into_iter();
     let roles: Vec<Role> = all.filter(|role| layout.config(*role).exists()).collect();
     if arguments.no_start {
@@ -86,7 +91,7 @@ async fn found(arguments: &Arguments) -> Result<()> {
     let has_authority = layout.authority().join("ca.pem").exists();
     ensure!(
         has_authority || !layout.config(Role::Node).exists(),
-        "this machine is a host of a cell already; `berth join --scheduler` makes it a scheduler too"
+        "this machine is already a host of a cell; use `berth join --scheduler` to add a scheduler"
     );
     let (id, cluster) =
         (HostId::random(&mut rand::rng()), plan.options.cluster.as_deref().unwrap_or(DEFAULT));
@@ -118,12 +123,12 @@ async fn found(arguments: &Arguments) -> Result<()> {
     }
     plan.write(&files)?;
     progress::line(&format!(
-        "founded {} at {ip}; its files are in {}",
+        "created {} at {ip}; its files are in {}",
         authority.cell(),
         layout.etc().display()
     ));
     if plan.ip.is_loopback() {
-        progress::line("no other machine reaches this address; --advertise names another");
+        progress::line("other machines cannot reach this address; use --advertise to set another");
     }
     Ok(())
 }
@@ -144,14 +149,14 @@ pub(super) fn print_commands(layout: &Layout, roles: &[Role]) -> Result<()> {
     let command =
         |role: &Role| format!("  berth {role} --config {}\n", layout.config(*role).display());
     output::text(&format!(
-        "Keep these running:\n\n{}",
+        "Run these commands under a service manager:\n\n{}",
         roles.iter().map(command).collect::<String>()
     ))
 }
 
 /// With a certificate for one day, which is stored only for a moment.
 fn admin(scheduler: &SchedulerConfig) -> Result<Client> {
-    let directory = &scheduler.join.as_ref().context("there is no authority")?.authority;
+    let directory = &scheduler.join.as_ref().context("this scheduler has no CA")?.authority;
     let authority = Authority::load(directory)?.issuing_for(1);
     let identity = Identity::new(authority.cell(), tls::Role::Client, "berth-init");
     let files = authority.issue_files(&identity, &[], directory, "berth-init")?;
@@ -212,11 +217,11 @@ async fn invite(client: &Client, scheduler: &SchedulerConfig) -> Result<()> {
     let hosts =
         command("hosts", GrantView::JoinNode { host: None, uses: HOSTS_PER_TOKEN }, "").await?;
     let mut text = format!(
-        "The cell is ready. Within an hour, run this as root on each further host:\n\n{hosts}"
+        "The cell is ready. To add a host, run this on it as root within an hour:\n\n{hosts}"
     );
     if let [only] = &client.replicas().await?.items[..] {
         text +=
-            "\nTo survive the loss of this machine, run one of these on each of two others:\n\n";
+            "\nTo tolerate the loss of this machine, run each of these on a different machine:\n\n";
         for replica in [only.id + 1, only.id + 2] {
             let grant = GrantView::JoinScheduler { replica };
             text += &command(&format!("scheduler-{replica}"), grant, " --scheduler").await?;

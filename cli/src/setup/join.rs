@@ -1,7 +1,8 @@
-//! `berth join`: makes a new machine one of the cell's.
+//! `berth join`: adds this machine to a cell.
 //!
-//! The authority is fetched from whoever answers and held against the digest in the token; only then is
-//! anything secret sent. The machine's key is made here and stays here.
+//! The CA certificate is fetched over an unverified connection and compared with the digest in the
+//! token. No secret is sent before they match. The machine's private key is generated locally and
+//! never leaves it.
 
 use super::configs::{Cell, DEFAULT, Options, Plan, RAFT};
 use super::{API_PORT, Layout, init, systemd};
@@ -18,35 +19,40 @@ use berth_wire::pki;
 use berth_wire::tls::{self, Identity, Pin, Tls, TlsFiles, Trust};
 use std::path::{Path, PathBuf};
 
-/// Make this machine a host or a scheduler of a cell; `berth init` prints the command.
+/// Add this machine to a cell as a host or a scheduler.
 ///
-/// Checks the machine, gets a certificate, writes /etc/berth and starts the services. With --address instead of
-/// SCHEDULER it only gets the certificate.
+/// Checks the machine, requests a certificate, writes /etc/berth and starts the services. `berth
+/// init` prints the full command. With --address instead of SCHEDULER, this only requests the
+/// certificate.
 #[derive(Clone, Debug, clap::Args)]
+#[command(after_help = "Examples:\n  \
+    berth join 192.0.2.1 --token TOKEN\n  \
+    berth join 192.0.2.1 --token TOKEN --datastore shared=/mnt/shared\n  \
+    berth join 192.0.2.1 --scheduler --token TOKEN")]
 pub struct Arguments {
-    /// The API of a scheduler that lets machines join: HOST or HOST:PORT.
+    /// API address of a scheduler that accepts joins, as HOST or HOST:PORT (default port: 7101).
     #[arg(value_name = "SCHEDULER", required_unless_present = "address")]
     at: Option<String>,
-    /// From `berth init` or `berth token create --join`.
+    /// Join token from `berth init` or `berth token create --join`.
     #[arg(long, env = "BERTH_JOIN_TOKEN", hide_env_values = true, value_name = "TOKEN")]
     token: Secret,
-    /// The token is for a scheduler, not for a host.
+    /// Join as a scheduler instead of a host. The token must be a scheduler token.
     #[arg(long, conflicts_with_all = ["name", "cluster", "datastores", "watchdog", "set"])]
     scheduler: bool,
     #[command(flatten)]
     options: Options,
-    /// Write the configuration, and start nothing.
+    /// Write the configuration without starting the services.
     #[arg(long)]
     no_start: bool,
-    /// Go on although a check of `berth doctor` fails.
+    /// Continue even if a `berth doctor` check fails.
     #[arg(long)]
     ignore_checks: bool,
     #[command(flatten)]
     layout: Layout,
-    /// Only get a certificate, from the scheduler at this HOST:PORT.
+    /// Only request a certificate, from the scheduler at this HOST:PORT.
     #[arg(long, value_name = "ADDRESS", conflicts_with_all = ["at", "scheduler", "advertise", "name", "cluster", "datastores", "watchdog", "set", "port_base", "no_start", "ignore_checks", "root"])]
     address: Option<String>,
-    /// With --address: where ca.pem, the certificate and its key go.
+    /// With --address: directory for ca.pem, the certificate and its key.
     #[arg(long, value_name = "DIR", default_value = "/etc/berth", conflicts_with = "at")]
     directory: PathBuf,
 }
@@ -82,8 +88,8 @@ async fn set_up(arguments: &Arguments, at: &str, token: &JoinToken) -> Result<()
     let earlier = std::fs::read(&answer).ok().and_then(|it| serde_json::from_slice(&it).ok());
     ensure!(
         earlier.is_some() || !own.exists(),
-        "{} exists: this machine has joined. `systemctl start berth.target` starts it, and `berth \
-         join --address` replaces a lost certificate",
+        "{} exists, so this machine has already joined; start it with `systemctl start \
+         berth.target`, or replace a lost certificate with `berth join --address`",
         own.display()
     );
     if !arguments.no_start {
@@ -93,7 +99,7 @@ async fn set_up(arguments: &Arguments, at: &str, token: &JoinToken) -> Result<()
     let ca = layout.etc().join("ca.pem");
     if let Ok(present) = std::fs::read(&ca) {
         let is_same = Trust::pinned(&present, Pin(token.authority)).is_ok();
-        ensure!(is_same, "{} is of another cell; a machine belongs to one", ca.display());
+        ensure!(is_same, "{} is from another cell; a machine can join only one", ca.display());
     }
     let plan = Plan::new(layout.clone(), arguments.options.clone())?;
     let planned = if arguments.scheduler {
@@ -132,7 +138,7 @@ async fn set_up(arguments: &Arguments, at: &str, token: &JoinToken) -> Result<()
     if arguments.no_start {
         init::print_commands(layout, &roles)?;
         return if is_scheduler {
-            output::line(&format!("\nThen, as an admin: {add}"))
+            output::line(&format!("\nThen run as an admin: {add}"))
         } else {
             Ok(())
         };
@@ -152,7 +158,7 @@ async fn set_up(arguments: &Arguments, at: &str, token: &JoinToken) -> Result<()
     }
     init::wait("the node", Role::Node, async || {
         // A node may ask about its host only once the cell knows that.
-        client.host_drain(&identity.id).await.map(drop).ok().context("the cell has not heard it")
+        client.host_drain(&identity.id).await.map(drop).ok().context("it has not registered yet")
     })
     .await?;
     std::fs::remove_file(answer)?;
@@ -167,7 +173,7 @@ fn cell(plan: &Plan, joined: JoinedView, api: &str) -> Result<Cell> {
     let cluster = match (&plan.options.cluster, &joined.clusters[..]) {
         (Some(wanted), all) if all.contains(wanted) => wanted.clone(),
         (None, [only]) => only.clone(),
-        (_, all) => bail!("name one of the cell's clusters with --cluster: {}", all.join(", ")),
+        (_, all) => bail!("choose a cluster with --cluster: {}", all.join(", ")),
     };
     Ok(Cell { cluster, schedulers: joined.schedulers, api: api.to_owned() })
 }
@@ -183,11 +189,11 @@ async fn add_replica(client: &Client, replica: &ReplicaRequest) -> Result<()> {
 /// A client of the scheduler at `address`, if that has the authority that the token names.
 async fn trusting(address: &str, token: &JoinToken) -> Result<Client> {
     let servers = [format!("https://{address}")];
-    let any_authority = Trust::anybody().context("TLS could not be set up")?;
+    let any_authority = Trust::anybody().context("cannot set up TLS")?;
     let unverified = Client::with(&servers, Security::Authority(&any_authority))?;
-    let pem = unverified.authority().await.context("cannot fetch the cell's authority")?;
+    let pem = unverified.authority().await.context("cannot fetch the cell's CA certificate")?;
     let trust = Trust::pinned(pem.as_bytes(), Pin(token.authority))
-        .with_context(|| format!("{address} was not trusted, and was told nothing"))?;
+        .with_context(|| format!("{address} is not trusted, so the token was not sent"))?;
     Ok(Client::with(&servers, Security::Authority(&trust))?)
 }
 
@@ -200,8 +206,8 @@ async fn certify(
     pki::prepare(directory)?;
     let (signing_request, key) = pki::request()?;
     let request = JoinRequest { token: token.credential.reveal(), signing_request };
-    let joined = client.join(&request).await.context("the cell did not take this machine")?;
-    let identity: Identity = joined.identity.parse().context("the answer names nobody")?;
+    let joined = client.join(&request).await.context("this machine could not join the cell")?;
+    let identity: Identity = joined.identity.parse().context("invalid identity issued")?;
     let stem = format!("{}-{}", identity.role, identity.id);
     let files = pki::keep(directory, &stem, &joined.authorities, &joined.certificate, &key)?;
     Ok((identity, files, joined))

@@ -1,4 +1,4 @@
-//! Man pages and shell completions, made from the command line's own definition.
+//! Man pages and shell completions, generated from the command-line definition.
 
 use crate::verbs::output;
 use anyhow::{Context, Result};

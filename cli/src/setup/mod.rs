@@ -1,13 +1,13 @@
-//! Sets a machine up as part of a cell, and what an installed berth needs beside that.
+//! Sets up a machine as part of a cell, and provides the commands that an installed berth needs.
 //!
-//! | file | holds |
+//! | file | contents |
 //! |---|---|
-//! | `init`, `join` | the first machine, and the others |
+//! | `init`, `join` | setup of the first machine, and of further machines |
 //! | `configs` | the configuration files that both write |
-//! | `systemd` | units, and starting them |
+//! | `systemd` | installing and starting the units |
 //! | `assets` | the guest kernel and initramfs |
 //! | `context` | a user's Docker context |
-//! | `shutdown` | what a host does before it shuts down |
+//! | `shutdown` | draining a host before it shuts down |
 //! | `manual` | man pages and shell completions |
 
 pub mod assets;
@@ -34,7 +34,7 @@ const START_TIMEOUT: Duration = Duration::from_secs(300);
 /// Where an installed berth has its files.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Layout {
-    /// Use etc/berth, var/lib/berth and run/berth below this directory.
+    /// Root directory for etc/berth, var/lib/berth and run/berth.
     #[arg(long, value_name = "DIR", default_value = "/", value_parser = parse_root)]
     root: PathBuf,
 }
@@ -74,7 +74,7 @@ impl Layout {
                 std::fs::create_dir_all(directory.parent().unwrap_or(&directory))?;
                 std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&directory)
             };
-            make().with_context(|| format!("cannot make {}", directory.display()))?;
+            make().with_context(|| format!("cannot create {}", directory.display()))?;
         }
         Ok(())
     }
@@ -90,7 +90,7 @@ async fn check_first(planned: &doctor::Machine, ignore: bool) -> Result<()> {
     doctor::warn(&findings);
     ensure!(
         ignore || doctor::failures(&findings) == 0,
-        "nothing was changed; fix the failures above, or go on with --ignore-checks"
+        "nothing was changed; fix the failures above, or continue with --ignore-checks"
     );
     Ok(())
 }

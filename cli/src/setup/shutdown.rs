@@ -1,5 +1,5 @@
-//! What berth-shutdown.service runs when it stops: if the host is shutting down, the cell applies the cluster's
-//! shutdown policy to it, and this waits until the host is empty.
+//! The hook that berth-shutdown.service runs when it stops. If the host is shutting down, the hook
+//! requests the cluster's shutdown policy for it and waits until the host is empty.
 
 use super::systemd;
 use crate::config::{self, NodeConfig};
@@ -24,7 +24,7 @@ pub async fn run(config: &Path) -> Result<()> {
     let (id, reboot) = (node.host_id.to_string(), is_reboot(&systemd::systemctl(&["list-jobs"])?));
     let request = ShutdownRequest { reboot, policy: None };
     let begun = client.shut_down_host(&id, &request, &WriteOptions::NONE).await;
-    let begun = begun.context("the cell was not told, so container VMs here lose their power")?;
+    let begun = begun.context("cannot notify the cell; container VMs here will be powered off")?;
     drain::require_empty(&drain::await_empty(&client, begun, TIMEOUT_SECONDS).await?)?;
     progress::line(&format!("{} is empty", node.host_name));
     Ok(())

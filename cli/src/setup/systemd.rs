@@ -28,8 +28,8 @@ const PACKAGED_PROGRAM: &str = "/usr/bin/berth";
 pub fn require() -> Result<()> {
     ensure!(
         state().is_some(),
-        "systemd does not run on this machine; with --no-start the configuration is written for \
-         another service manager, and `berth up` runs a cell without one"
+        "systemd is not running on this machine; use --no-start to write the configuration for \
+         another service manager, or `berth up` to run a local cell"
     );
     Ok(())
 }
@@ -43,13 +43,13 @@ pub fn state() -> Option<String> {
 
 /// Starts the services of these roles, now and at each boot.
 pub fn start(layout: &Layout, roles: &[Role]) -> Result<()> {
-    let program = std::env::current_exe().context("cannot find this program")?;
+    let program = std::env::current_exe().context("cannot find the berth executable")?;
     let is_packaged = program == Path::new(PACKAGED_PROGRAM)
         && layout.root.join("usr/lib/systemd/system/berth.target").exists();
     if !is_packaged {
         let directory = layout.root.join("etc/systemd/system");
         std::fs::create_dir_all(&directory)
-            .with_context(|| format!("cannot make {}", directory.display()))?;
+            .with_context(|| format!("cannot create {}", directory.display()))?;
         for (name, text) in UNITS {
             replace_file(&directory.join(name), adapt(text, &program, &layout.root)?.as_bytes())?;
         }
@@ -80,7 +80,7 @@ fn adapt(unit: &str, program: &Path, root: &Path) -> Result<String> {
     let plain = |path: &Path| {
         let is_plain = |it: char| it.is_ascii_alphanumeric() || "/._-+".contains(it);
         let text = path.to_str().filter(|text| text.chars().all(is_plain)).map(str::to_owned);
-        text.with_context(|| format!("{} has characters that a unit cannot take", path.display()))
+        text.with_context(|| format!("{} has characters not allowed in a unit", path.display()))
     };
     let (etc, assets) =
         (plain(&root.join("etc/berth"))?, format!(" assets --root {}\n", plain(root)?));

@@ -1,4 +1,4 @@
-//! What `berth up` and `berth down` ask of the cell's own API.
+//! The requests that `berth up` and `berth down` send to the cell's API.
 
 use super::cell_file::{CellFile, Kind};
 use super::configs::ENDPOINT;
@@ -43,12 +43,12 @@ pub async fn wait_ready(cell: &CellFile, limit: Duration, progress: &mut Progres
         leader = view.replica.leader.or(leader);
     }
     progress.done(match leader {
-        Some(leader) => format!("all serve; the leader is replica {leader}"),
-        None => "all serve".to_owned(),
+        Some(leader) => format!("all ready; the leader is replica {leader}"),
+        None => "all ready".to_owned(),
     });
 
     progress.begin("hosts");
-    progress.waiting("waiting for their nodes, which boot a guest to see what the CPU can do");
+    progress.waiting("waiting for the nodes, which boot a guest to probe the CPU");
     let client = client(cell)?;
     let left = deadline.saturating_duration_since(clock::now());
     let hosts = clock::wait_until(left, || connected_hosts(&client, cell))
@@ -63,8 +63,8 @@ pub async fn wait_ready(cell: &CellFile, limit: Duration, progress: &mut Progres
     progress.begin("volumes");
     // Without them a cell is good for all else.
     progress.done(match clock::wait_until(VOLUMES_LIMIT, || offer_volumes(&client)).await {
-        Ok(()) => "containers can have them".to_owned(),
-        Err(reason) => format!("none yet, `berth volume-store set` says where they go: {reason}"),
+        Ok(()) => "ready".to_owned(),
+        Err(reason) => format!("no store yet; run `berth volume-store set`: {reason}"),
     });
     Ok(())
 }
@@ -108,7 +108,7 @@ async fn connected_hosts(client: &Client, cell: &CellFile) -> Result<Vec<HostVie
 
 /// Sessions with nodes that the schedulers count in their metrics; only the leader has any.
 async fn node_sessions(cell: &CellFile) -> Result<usize, String> {
-    let failed = |error: reqwest::Error| format!("metrics cannot be read: {error}");
+    let failed = |error: reqwest::Error| format!("cannot read metrics: {error}");
     let http = reqwest::Client::builder()
         .no_proxy()
         .timeout(Duration::from_secs(5))
@@ -135,7 +135,7 @@ fn not_ready(cell: &CellFile, kind: Kind, what: &str, reason: &str) -> anyhow::E
     let mut text = format!("the cell is not ready: {what}{reason}");
     for process in cell.processes.iter().filter(|process| process.kind == kind) {
         if let Some(complaint) = last_complaint(&log_tail(process)) {
-            text.push_str(&format!("\n{} says: {complaint}", process.label()));
+            text.push_str(&format!("\n{} logged: {complaint}", process.label()));
         }
     }
     anyhow::anyhow!("{text}\nall logs: {}", cell.log_directory().display())
@@ -150,7 +150,7 @@ fn last_complaint(log: &str) -> Option<&str> {
 fn client(cell: &CellFile) -> Result<Client> {
     let servers: Vec<String> =
         cell.addresses("api").map(|address| format!("http://{address}")).collect();
-    Client::new(&servers, None).context("cannot speak to the API")
+    Client::new(&servers, None).context("cannot create an API client")
 }
 
 /// Stops every container VM that runs or is about to, each as it wants to be stopped; answers how
@@ -164,7 +164,7 @@ pub async fn stop_all(cell: &CellFile, progress: &Progress) -> Result<usize, Str
     };
     let (hosts, containers) = tokio::time::timeout(ANSWER_LIMIT, listed)
         .await
-        .map_err(|_| "the schedulers do not answer".to_owned())?
+        .map_err(|_| "the schedulers do not respond".to_owned())?
         .map_err(chain)?;
     let connected: BTreeSet<&str> = hosts
         .iter()

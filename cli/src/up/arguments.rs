@@ -1,4 +1,4 @@
-//! What `berth up` and `berth down` can be told.
+//! Command-line arguments of `berth up` and `berth down`.
 
 use super::isolation::{Isolation, Wish};
 use super::network::NAME_MAX;
@@ -9,84 +9,91 @@ use berth_node::hypervisor::qemu::AcceleratorChoice;
 use berth_node::registry::RegistryOptions;
 use std::path::PathBuf;
 
-/// Start a whole cell on this machine: schedulers, hosts, a Docker endpoint.
+/// Start a local cell on this machine.
+///
+/// Starts schedulers, hosts and a Docker endpoint, and prints the environment variables that
+/// connect to them. Ctrl-C or `berth down` stops the cell and keeps its state.
 #[derive(Clone, Debug, clap::Args)]
+#[command(after_help = "Examples:\n  \
+    berth up\n  \
+    berth up --detach --hosts 2 --replicas 1\n  \
+    berth up --hypervisor simulated --isolation processes")]
 pub struct UpArguments {
-    /// Directory of vmlinuz, initramfs.img and assets.json [default: made in ~/.cache/berth/guest].
+    /// Directory that contains vmlinuz, initramfs.img and assets.json [default: created in
+    /// ~/.cache/berth/guest].
     #[arg(long, value_name = "DIR", env = "BERTH_ASSETS")]
     pub assets: Option<PathBuf>,
-    /// As root, run QEMU also where it cannot be fully confined, as in a container.
+    /// When running as root, allow QEMU to run without full confinement, as inside a container.
     #[arg(long)]
     pub allow_unconfined: bool,
-    /// Keeps all state of the cell [default: $XDG_STATE_HOME/berth or ~/.local/state/berth].
+    /// State directory of the cell [default: $XDG_STATE_HOME/berth or ~/.local/state/berth].
     #[arg(long, value_name = "DIR")]
     pub state: Option<PathBuf>,
-    /// How many hosts, 1 to 9.
+    /// Number of hosts, 1 to 9.
     #[arg(long, default_value_t = 3)]
     pub hosts: u16,
-    /// How many scheduler replicas, an odd number up to 9.
+    /// Number of scheduler replicas, an odd number from 1 to 9.
     #[arg(long, default_value_t = 3)]
     pub replicas: u16,
-    /// First of the 70 ports of this cell.
+    /// First of the 70 ports that the cell uses.
     #[arg(long, default_value_t = 7100, value_name = "PORT")]
     pub port_base: u16,
-    /// Names bridge, namespaces and firewall table on this machine.
+    /// Name used for the cell's bridge, network namespaces and firewall table.
     #[arg(long, default_value = "berth")]
     pub name: String,
-    /// A cluster; hosts are dealt to the clusters in turn. May be given several times.
+    /// Cluster to create (repeatable). Hosts are assigned to clusters round-robin.
     #[arg(long = "cluster", default_value = "default", value_name = "NAME")]
     pub clusters: Vec<String>,
-    /// How hosts are kept apart: each in a network namespace, or plain processes on loopback.
+    /// How hosts are isolated from each other.
     #[arg(long, value_enum, default_value = "auto")]
     pub isolation: Wish,
-    /// CPUs that each host says it has [default: all of this machine, for they are shared by time].
+    /// CPUs that each host reports [default: all CPUs of this machine].
     #[arg(long, value_name = "N")]
     pub host_cpus: Option<u32>,
-    /// Memory that each host says it has, in MiB [default: its part of this machine's].
+    /// Memory that each host reports, in MiB [default: an equal share of this machine's memory].
     #[arg(long, value_name = "MIB", value_parser = crate::verbs::units::parse_mib)]
     pub host_memory_mib: Option<u64>,
-    /// What runs the container VMs; simulated ones run nothing, for trying out the control plane.
+    /// Hypervisor: qemu, or simulated to try the control plane without running guests.
     #[arg(long, value_enum, default_value = "qemu")]
     pub hypervisor: Hypervisor,
-    /// How guests are executed. Saying it spares each host its probe, which takes five seconds where
-    /// KVM is there and does not work.
+    /// Accelerator for guests. Choosing kvm or tcg skips the probe, which takes five seconds if KVM
+    /// is present but does not work.
     #[arg(long, value_enum, default_value = "probe", env = "BERTH_ACCELERATOR")]
     pub accelerator: Accelerator,
-    /// Most machines that each host keeps ready for starts to come. Each takes seconds of a processor
-    /// and some 60 MiB; with 0 every container VM boots.
+    /// Maximum number of spare VMs in each host's warm pool. Each costs a few CPU seconds and about
+    /// 60 MiB. With 0, every container VM cold-boots.
     #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u16).range(..=1000))]
     pub spares: u16,
-    /// What carries frames between container VMs of a host. Dealt to the hosts in turn; may be given
-    /// several times.
+    /// Network driver for traffic between container VMs (repeatable). Drivers are assigned to hosts
+    /// round-robin.
     #[arg(long = "network-driver", value_enum, default_value = "switch", value_name = "DRIVER")]
     pub network_drivers: Vec<NetworkDriver>,
-    /// A network of the building for container VMs, and its bridge on each host: `lan=br-lan`. Here
-    /// the cell's own bridge is the building. May be given several times.
+    /// External network for container VMs and its bridge on each host, such as `lan=br-lan`
+    /// (repeatable). The cell's own bridge acts as the external network.
     #[arg(long = "uplink", value_name = "NAME=BRIDGE", value_parser = uplinks::read)]
     pub uplinks: Vec<Uplink>,
-    /// At this port kernels of hosts send each other frames as they are, for `--network-driver
-    /// kernel`; else they go through the encrypted tunnel.
+    /// UDP port for unencrypted VXLAN between hosts, with `--network-driver kernel` [default: use
+    /// the encrypted tunnel].
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
     pub vxlan: Option<u16>,
-    /// Published ports answer at the address of each host, as on real ones, and not at this machine's. For trying
-    /// the loss of a host: else one of them serves a port for all.
+    /// Serve published ports on each host's address, as real hosts do, instead of on this
+    /// machine's. Use this to test host failure: otherwise one host serves a port for all.
     #[arg(long)]
     pub ports_at_hosts: bool,
-    /// An image registry that may speak plain HTTP or show any certificate: `host:port`, or a network
-    /// like `10.0.0.0/8`. May be given several times.
+    /// Registry that may use plain HTTP or an unverified certificate: `host:port`, or a subnet such
+    /// as `10.0.0.0/8` (repeatable).
     #[arg(long = "insecure-registry", value_name = "REGISTRY")]
     pub insecure_registries: Vec<String>,
-    /// Asked for images before Docker Hub: `https://mirror.example`. May be given several times.
+    /// Registry mirror to try before Docker Hub, such as `https://mirror.example` (repeatable).
     #[arg(long = "registry-mirror", value_name = "URL")]
     pub registry_mirrors: Vec<String>,
-    /// An image archive, as `docker save` writes it, to load if the cell has no images yet. May be
-    /// given several times.
+    /// Image archive from `docker save` to load if the cell has no images yet (repeatable).
     #[arg(long, value_name = "ARCHIVE")]
     pub preload: Vec<PathBuf>,
-    /// Go to the background once all is ready.
+    /// Continue in the background when the cell is ready.
     #[arg(long)]
     pub detach: bool,
-    /// Become the leader of a session of its own (for --detach).
+    /// Start a new session (used by --detach).
     #[arg(long, hide = true)]
     pub own_session: bool,
 }
@@ -108,11 +115,11 @@ impl From<Hypervisor> for berth_node::options::HypervisorKind {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum Accelerator {
-    /// KVM if a guest really boots with it, else the translator.
+    /// Use KVM if a test guest boots with it, otherwise TCG.
     Probe,
-    /// By the processor itself.
+    /// Use hardware virtualisation.
     Kvm,
-    /// By QEMU's translator, which is ten to thirty times slower.
+    /// Use QEMU's software emulation, which is 10 to 30 times slower.
     Tcg,
 }
 
@@ -128,9 +135,9 @@ impl From<Accelerator> for AcceleratorChoice {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum NetworkDriver {
-    /// The host's switch, which needs no rights.
+    /// Forward frames in the host's switch, which needs no privileges.
     Switch,
-    /// The kernel, where it can.
+    /// Forward frames in the kernel where possible.
     Kernel,
 }
 
@@ -143,10 +150,17 @@ impl From<NetworkDriver> for berth_node::options::NetworkDriver {
     }
 }
 
-/// Stop the container VMs of a cell and end its processes; state stays.
+/// Stop a local cell and keep its state.
+///
+/// Stops the container VMs, then the processes that `berth up` started, and removes the cell's
+/// network.
 #[derive(Clone, Debug, clap::Args)]
+#[command(after_help = "Examples:\n  \
+    berth down\n  \
+    berth down --state /tmp/cell")]
 pub struct DownArguments {
-    /// The state directory that `berth up` was given [default: as there].
+    /// State directory given to `berth up` [default: $XDG_STATE_HOME/berth or
+    /// ~/.local/state/berth].
     #[arg(long, value_name = "DIR")]
     pub state: Option<PathBuf>,
 }
@@ -155,13 +169,14 @@ impl UpArguments {
     pub fn validate(&self) -> Result<()> {
         if !identity::is_name(&self.name) || self.name.len() > NAME_MAX {
             bail!(
-                "--name {}: use up to {NAME_MAX} small letters, digits and dashes, a letter first",
+                "--name {}: use up to {NAME_MAX} lowercase letters, digits and dashes, starting \
+                 with a letter",
                 self.name
             );
         }
         ports::Ports::new(self.port_base)?;
         if let Some((option, value, rule)) = self.registries().wrong() {
-            bail!("{option}: `{value}` does not fit, {rule}");
+            bail!("{option}: `{value}` is not valid: {rule}");
         }
         if self.host_cpus == Some(0) {
             bail!("--host-cpus must be at least 1");
@@ -185,7 +200,7 @@ impl UpArguments {
         ];
         match wants.iter().find(|(_, wanted)| *wanted) {
             Some((option, _)) if isolation == Isolation::Processes => {
-                bail!("{option} takes hosts in network namespaces: run as root, or leave it out")
+                bail!("{option} requires network namespaces; run as root, or omit the option")
             }
             Some(_) | None => Ok(()),
         }
@@ -212,7 +227,7 @@ impl UpArguments {
         match &self.assets {
             Some(assets) => assets
                 .canonicalize()
-                .with_context(|| format!("--assets {} is not there", assets.display())),
+                .with_context(|| format!("cannot find --assets {}", assets.display())),
             None if self.simulated() => Ok(PathBuf::from("/nonexistent")),
             None => crate::setup::assets::for_up(),
         }

@@ -1,7 +1,8 @@
-//! `<state>/cell.json`: what runs, for tests, tools and the next `berth up` or `down`.
+//! `<state>/cell.json`: describes the running cell for tests, tools and the next `berth up` or
+//! `berth down`.
 //!
-//! It is written before anything is made, so that `down` knows what a killed `up` may have left,
-//! and removed once nothing is left.
+//! The file is written before anything is created, so that `down` can clean up after a killed `up`.
+//! It is removed when the cleanup is complete.
 
 use super::isolation::Isolation;
 use super::mark::{Mark, replace_file};
@@ -137,7 +138,7 @@ impl CellFile {
             .with_context(|| format!("{} is not from this version of berth", path.display()))?;
         anyhow::ensure!(
             file.format == FORMAT,
-            "{} has format {}, this build knows {FORMAT}; use the berth that wrote it ({})",
+            "{} has format {}, but this build supports {FORMAT}; use the berth that wrote it ({})",
             path.display(),
             file.format,
             file.build

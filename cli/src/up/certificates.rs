@@ -1,7 +1,7 @@
-//! The authority of the cell and the certificates of its processes.
+//! The CA of a local cell and the certificates of its processes.
 //!
-//! The authority is made once and kept; the certificates are issued anew at each start, so that
-//! none expires and each names the addresses of today.
+//! The CA is created once and kept. Certificates are issued again at each start, so they do not
+//! expire and they contain the current addresses.
 
 use super::cell_file::{CellFile, Kind};
 use anyhow::{Context, Result};
@@ -21,7 +21,7 @@ pub fn authority(state: &Path, cell: &str) -> Result<Authority> {
     let authority = authority.context("cannot open the cell's certificate authority")?;
     anyhow::ensure!(
         authority.cell() == cell,
-        "{} is the authority of another cell ({}); choose another --state",
+        "{} is the CA of another cell ({}); choose another --state",
         folder.display(),
         authority.cell()
     );

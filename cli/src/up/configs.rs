@@ -24,7 +24,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
-/// What the processes are told beside where they are.
+/// Settings of the cell's processes, apart from their paths and addresses.
 #[derive(Clone, Debug)]
 pub struct Choices {
     pub clusters: Vec<String>,
@@ -58,7 +58,7 @@ pub fn write(state: &Path, cell: &CellFile, choices: &Choices) -> Result<()> {
             Kind::Keeper => toml::to_string(&keeper(cell, process)?),
             Kind::Switch => toml::to_string(&switch(state, cell, process, choices)?),
         };
-        let text = text.with_context(|| format!("cannot write down {}", process.label()))?;
+        let text = text.with_context(|| format!("cannot configure {}", process.label()))?;
         replace_file(&process.config, text.as_bytes())?;
     }
     Ok(())
@@ -216,7 +216,7 @@ fn network_driver(drivers: &[NetworkDriver], host: u16) -> NetworkDriver {
 fn backup_store(state: &Path) -> Result<BackupStoreOptions> {
     let directory = state.join(BACKUPS);
     let url = reqwest::Url::from_file_path(&directory);
-    let url = url.map_err(|()| anyhow!("{} is no absolute path", directory.display()))?;
+    let url = url.map_err(|()| anyhow!("{} is not an absolute path", directory.display()))?;
     Ok(BackupStoreOptions { name: BACKUPS.to_owned(), url: url.into(), options: BTreeMap::new() })
 }
 
@@ -272,7 +272,7 @@ pub fn make_directories(state: &Path, cell: &CellFile) -> Result<()> {
     let datastores = cell.datastores.iter().map(|datastore| datastore.path.clone());
     for folder in fixed.into_iter().chain(own).chain(run).chain(datastores) {
         std::fs::create_dir_all(&folder)
-            .with_context(|| format!("cannot make {}", folder.display()))?;
+            .with_context(|| format!("cannot create {}", folder.display()))?;
     }
     Ok(())
 }

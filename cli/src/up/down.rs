@@ -1,5 +1,5 @@
-//! Takes a cell down: container VMs first and cleanly, then what runs them, then what was made on
-//! the machine. State stays.
+//! Stops a local cell: first the container VMs (gracefully), then the processes. It then removes
+//! the network. The state directory is kept.
 
 use super::arguments::DownArguments;
 use super::cell_file::{CellFile, Kind, Process};
@@ -27,7 +27,7 @@ pub async fn down(arguments: DownArguments) -> Result<()> {
     };
     if !state.exists() {
         anyhow::bail!(
-            "{} is not there; name the --state that `berth up` was given",
+            "{} does not exist; pass the --state that `berth up` was given",
             state.display()
         );
     }
@@ -35,7 +35,7 @@ pub async fn down(arguments: DownArguments) -> Result<()> {
     let lock = StateLock::take_over(&state, TAKE_OVER_LIMIT).await?;
     match CellFile::read(&state)? {
         Some(cell) => take_down(&state, &cell, &mut progress, &mut signals).await?,
-        None => progress.note(format!("nothing runs from {}", state.display())),
+        None => progress.note(format!("no cell is running from {}", state.display())),
     }
     drop(lock);
     Ok(())
@@ -54,7 +54,7 @@ pub async fn take_down(
         _ = signals.next() => Err("interrupted".to_owned()),
     };
     match stopped {
-        Ok(0) => progress.done("none ran"),
+        Ok(0) => progress.done("none running"),
         Ok(count) => progress.done(format!("{count} stopped")),
         Err(reason) => progress.done(format!("not stopped through the API ({reason})")),
     }
@@ -68,12 +68,12 @@ pub async fn take_down(
         forced.extend(members::stop(&of(kinds), GRACE).await?);
     }
     progress.done(match forced.is_empty() {
-        true => "all ended".to_owned(),
-        false => format!("all ended, by force: {}", forced.join(", ")),
+        true => "all stopped".to_owned(),
+        false => format!("all stopped; killed: {}", forced.join(", ")),
     });
     match guests::power_off(cell).await? {
         0 => {}
-        count => progress.note(format!("{count} container VMs were still there: powered off")),
+        count => progress.note(format!("powered off {count} remaining container VMs")),
     }
 
     if cell.subnet.is_some() {
@@ -82,7 +82,7 @@ pub async fn take_down(
         progress.done("removed");
     }
     forget(state, cell)?;
-    progress.note(format!("state stays in {}", state.display()));
+    progress.note(format!("state is kept in {}", state.display()));
     Ok(())
 }
 

@@ -1,4 +1,5 @@
-//! The nft table of one cell: what its hosts and guests reach of the machine and through it.
+//! The nftables table of a local cell. It limits the access of hosts and guests to this machine and
+//! through it.
 
 use super::shell::{run, run_with_input};
 use super::subnet::Subnet;

@@ -1,6 +1,6 @@
-//! Container VMs that outlived their nodes: found by what is left of them on the machine, ended.
+//! Finds and kills the hypervisors of container VMs that outlived their nodes.
 //!
-//! The clean way is through the API; this is for what that could not reach.
+//! This is the fallback for container VMs that could not be stopped through the API.
 
 use super::cell_file::CellFile;
 use super::mark::Mark;
@@ -19,7 +19,7 @@ pub async fn power_off(cell: &CellFile) -> Result<usize> {
     for mark in &left {
         anyhow::ensure!(
             ended_within(mark, Duration::from_secs(10)).await?,
-            "the hypervisor with pid {} cannot be ended",
+            "cannot kill the hypervisor with pid {}",
             mark.pid
         );
     }

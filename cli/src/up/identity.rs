@@ -1,5 +1,6 @@
-//! Who the members of a cell are, kept in `<state>/identity.json` so that a cell comes back as
-//! itself. Ports, addresses and isolation are not here: they may differ from one `up` to the next.
+//! The IDs and names of a local cell's members, stored in `<state>/identity.json` so that they
+//! survive a restart. Ports, addresses and isolation are not stored, because they may change from
+//! one `up` to the next.
 
 use super::mark::replace_file;
 use super::ports::MEMBERS_MAX;
@@ -31,7 +32,7 @@ pub struct HostIdentity {
     pub cluster: String,
 }
 
-/// How large the cell is to be.
+/// The requested replicas, hosts and clusters of a cell.
 #[derive(Clone, Debug)]
 pub struct Wanted {
     pub replicas: u16,
@@ -45,11 +46,11 @@ impl Wanted {
             bail!("--replicas must be an odd number from 1 to {MEMBERS_MAX}");
         }
         if self.hosts == 0 || self.hosts > MEMBERS_MAX {
-            bail!("--hosts must lie in 1 to {MEMBERS_MAX}");
+            bail!("--hosts must be from 1 to {MEMBERS_MAX}");
         }
         for (position, name) in self.clusters.iter().enumerate() {
             if !is_name(name) || self.clusters[..position].contains(name) {
-                bail!("--cluster {name}: use each name once, of small letters, digits and dashes");
+                bail!("--cluster {name}: use a unique name of a-z, 0-9 and dashes");
             }
         }
         if self.clusters.is_empty() || self.clusters.len() > usize::from(self.hosts) {
@@ -100,22 +101,22 @@ impl Identity {
     fn require_fits(&self, wanted: &Wanted) -> Result<()> {
         if self.replicas != wanted.replicas {
             bail!(
-                "the cell in this state directory has {} replicas; give --replicas {0} or another \
+                "the cell in this state directory has {} replicas; use --replicas {0} or another \
                  --state",
                 self.replicas
             );
         }
         if self.hosts.len() > usize::from(wanted.hosts) {
             bail!(
-                "the cell in this state directory has {} hosts; give --hosts {0} or more, or \
+                "the cell in this state directory has {} hosts; use --hosts {0} or more, or \
                  another --state",
                 self.hosts.len()
             );
         }
         if wanted.clusters != self.clusters {
             bail!(
-                "the cell in this state directory has the clusters {}; name the same, or another \
-                 --state",
+                "the cell in this state directory has the clusters {}; use the same clusters or \
+                 another --state",
                 self.clusters.join(", ")
             );
         }
@@ -140,7 +141,7 @@ impl Identity {
 fn parse(bytes: &[u8]) -> Result<Identity> {
     let identity: Identity = serde_json::from_slice(bytes)?;
     if identity.format != FORMAT {
-        bail!("its format is {}, this build knows {FORMAT}", identity.format);
+        bail!("its format is {}, but this build supports {FORMAT}", identity.format);
     }
     Ok(identity)
 }

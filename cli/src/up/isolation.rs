@@ -1,15 +1,17 @@
-//! How the hosts of `berth up` are kept apart from each other and from the machine.
+//! Chooses how the hosts of `berth up` are isolated from each other and from the machine.
 
 use super::network;
 use anyhow::{Result, bail};
 use serde::{Deserialize, Serialize};
 
-/// What the user asks for.
+/// The isolation that the user requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum Wish {
-    /// Namespaces where this user may make them, else processes.
+    /// Use namespaces if this user can create them, otherwise processes.
     Auto,
+    /// Run each host in its own network namespace (requires root).
     Namespaces,
+    /// Run hosts as plain processes on loopback.
     Processes,
 }
 

@@ -1,7 +1,7 @@
-//! Starts one process of the cell so that it outlives whoever started it.
+//! Starts one process of the cell so that it outlives its parent.
 //!
-//! The child makes a session of its own (`--own-session`), so that a Ctrl-C at the terminal reaches
-//! `berth up` alone; its output goes to its log file, never to a pipe that could break.
+//! The child starts its own session (`--own-session`), so Ctrl-C at the terminal reaches only
+//! `berth up`. Its output goes to a log file, never to a pipe that could break.
 
 use super::cell_file::Process;
 use super::mark::Mark;
@@ -47,7 +47,7 @@ pub fn launch(process: &Process, log_format: LogFormat) -> Result<(Child, Mark)>
     };
     let Some(mark) = Mark::of(child.id())? else {
         let status = child.wait().with_context(|| format!("cannot wait for {label}"))?;
-        anyhow::bail!("{label} ended at once with {status}; see {}", process.log.display());
+        anyhow::bail!("{label} exited immediately with {status}; see {}", process.log.display());
     };
     mark.write(&process.pid_file)?;
     Ok((child, mark))
@@ -65,7 +65,7 @@ fn with_resolv_conf(resolv_conf: &Path, program: &Path) -> Command {
 
 /// This program as a file. It may have been replaced since; then the running one is still found.
 pub fn own_program() -> Result<PathBuf> {
-    let path = std::env::current_exe().context("cannot find the berth program")?;
+    let path = std::env::current_exe().context("cannot find the berth executable")?;
     Ok(if path.exists() { path } else { PathBuf::from("/proc/self/exe") })
 }
 

@@ -1,8 +1,7 @@
-//! What this machine has, and each host's part of it.
+//! Divides this machine's CPU and memory among the hosts.
 //!
-//! Time is shared, so every host has all CPUs; memory is not, so it is dealt out. It is the
-//! machine's memory that counts and not what is free now, so that a host comes back as large as it
-//! was.
+//! CPUs are time-shared, so every host reports all of them. Memory is divided equally. The division
+//! uses total memory, not free memory, so a host has the same size after a restart.
 
 use anyhow::{Context, Result, bail};
 
@@ -11,7 +10,7 @@ const MACHINE_MIB_MIN: u64 = 1024;
 /// Below this a host could run nothing.
 const HOST_MIB_MIN: u64 = 256;
 
-/// What each host says it has.
+/// The capacity that each host reports.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Share {
     pub cpu_milli: u64,
@@ -37,14 +36,14 @@ pub fn share(hosts: u16, cpus: Option<u32>, memory_mib: Option<u64>) -> Result<S
     };
     let meminfo = std::fs::read_to_string("/proc/meminfo").context("cannot read /proc/meminfo")?;
     let field =
-        |name| mib(&meminfo, name).with_context(|| format!("/proc/meminfo does not say {name}"));
+        |name| mib(&meminfo, name).with_context(|| format!("/proc/meminfo has no {name}"));
     let memory_mib = match memory_mib {
         Some(memory_mib) => memory_mib,
         None => part(field("MemTotal")?, hosts)?,
     };
     let free = field("MemAvailable")?;
     let note = (free < memory_mib * u64::from(hosts)).then(|| {
-        format!("only {free} MiB are free now: hosts may promise more memory than there is")
+        format!("only {free} MiB of memory is available, less than the hosts report")
     });
     Ok(Share { cpu_milli: cpus * 1000, memory_mib, note })
 }
@@ -54,8 +53,8 @@ fn part(total_mib: u64, hosts: u16) -> Result<u64> {
     let each = total_mib.saturating_sub(kept_back) / u64::from(hosts.max(1));
     if each < HOST_MIB_MIN {
         bail!(
-            "this machine's {total_mib} MiB of memory are too little for {hosts} hosts; use fewer \
-             --hosts, or say --host-memory-mib"
+            "{total_mib} MiB of memory is not enough for {hosts} hosts; use fewer --hosts, or set \
+             --host-memory-mib"
         );
     }
     Ok(each)

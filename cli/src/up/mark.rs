@@ -1,7 +1,7 @@
-//! Recognises a process again after the program that started it is gone.
+//! Identifies a process after the program that started it has exited.
 //!
-//! Promises: a mark matches only the very process that it was taken of: a reused pid has another
-//! start time, and after a reboot nothing matches. A zombie does not match.
+//! Guarantees: a [`Mark`] matches only the process that it was taken from. A reused pid has a
+//! different start time, nothing matches after a reboot, and a zombie does not match.
 
 use anyhow::{Context, Result};
 use rustix::event::{PollFd, PollFlags};
@@ -10,7 +10,7 @@ use std::io::Write;
 use std::path::Path;
 use std::time::Duration;
 
-/// What is kept of a process in its pid file.
+/// The pid, start time and boot ID of a process, as stored in its pid file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Mark {

@@ -1,7 +1,7 @@
-//! The running processes of a cell, as their supervisor sees them: started or adopted, watched
-//! through process descriptors, brought back with backoff when they die.
+//! Supervises the processes of a local cell: starts or adopts them, watches them through pidfds,
+//! and restarts them with backoff.
 //!
-//! Does not: decide when the cell goes down.
+//! The caller decides when the cell stops.
 
 use super::cell_file::{CellFile, Process};
 use super::launch::{launch, log_tail};
@@ -109,7 +109,7 @@ impl Members {
                     }
                     let process = &cell.processes[position];
                     return anyhow::anyhow!(
-                        "{} ended with {how}; the end of {}:\n{}",
+                        "{} exited with {how}; last lines of {}:\n{}",
                         process.label(),
                         process.log.display(),
                         log_tail(process)
@@ -129,7 +129,7 @@ impl Members {
                     let backoff = self.lost(position);
                     let label = cell.processes[position].label();
                     let text = format!(
-                        "{label} ended with {how}; starting it again in {} s",
+                        "{label} exited with {how}; restarting it in {} s",
                         backoff.as_secs_f32()
                     );
                     report(cell, &text);
@@ -142,7 +142,7 @@ impl Members {
                 Event::RestartDue { position } => match self.start(cell, position) {
                     Ok(()) => {
                         let label = cell.processes[position].label();
-                        report(cell, &format!("{label} was started again"));
+                        report(cell, &format!("{label} was restarted"));
                     }
                     Err(error) => {
                         let how = format!("{error:#}");
@@ -186,7 +186,7 @@ pub async fn stop(processes: &[&Process], grace: Duration) -> Result<Vec<String>
             forced.push(process.label());
             mark.signal(Signal::KILL)?;
             if !ended_within(mark, Duration::from_secs(10)).await? {
-                bail!("{} (pid {}) cannot be ended", process.label(), mark.pid);
+                bail!("cannot kill {} (pid {})", process.label(), mark.pid);
             }
         }
     }

@@ -1,13 +1,15 @@
-//! `berth up`: a whole cell on one machine, as real processes.
+//! `berth up`: runs a whole cell on one machine, as real processes.
 //!
 //! ```text
 //!  lock state ─► check tools ─► identity ─► adopt what runs ─► network ─► certificates, configs
 //!      ─► start what is missing ─► wait until ready ─► supervise ─► (Ctrl-C, berth down) take down
 //! ```
-//! Promises: what cannot work is said before anything is made; a start that fails leaves nothing
-//! behind that it made; killed at any point, the next `up` finds and adopts what runs and `down`
-//! finds and removes what is left; state comes back.
-//! Does not: act on more than this machine.
+//! Guarantees: unmet requirements are reported before anything is created. A failed start stops and
+//! removes the processes and the network that it created. If `up` is killed at any point, the next
+//! `up` adopts the running processes and `down` removes the remains. The cell's state survives a
+//! restart.
+//!
+//! It acts on this machine only.
 
 pub mod api;
 pub mod arguments;
@@ -86,7 +88,7 @@ pub async fn up(arguments: UpArguments, log_format: LogFormat) -> Result<()> {
         drop(lock);
         return detach(&state).await;
     }
-    line("\nCtrl-C, or `berth down` from elsewhere, stops the container VMs and ends the cell.");
+    line("\nTo stop the container VMs and the cell, press Ctrl-C or run `berth down`.");
     let call = supervise(&mut run, &mut signals).await;
     match call {
         Call::TakeDown => down::take_down(&state, &run.cell, &mut progress, &mut signals).await,
@@ -97,7 +99,7 @@ pub async fn up(arguments: UpArguments, log_format: LogFormat) -> Result<()> {
     }
 }
 
-/// A cell on its way up.
+/// The state of `berth up` while it starts and supervises a cell.
 struct Run {
     state: PathBuf,
     assets: PathBuf,
@@ -126,7 +128,7 @@ fn prepare(
     if !simulated {
         tools::require_assets(&assets)?;
     }
-    progress.done(if simulated { "hypervisor is simulated" } else { "all there" });
+    progress.done(if simulated { "hypervisor is simulated" } else { "all found" });
 
     progress.begin("cell");
     let before = CellFile::read(state)?;
@@ -166,11 +168,11 @@ fn prepare(
     progress.done(format!("{} in {}", cell.cell, state.display()));
     if let Some(reason) = reason {
         progress.note(format!(
-            "hosts are plain processes on loopback, for want of namespaces: {reason}"
+            "hosts run as plain processes on loopback; namespaces are unavailable: {reason}"
         ));
     }
     if adopted > 0 {
-        progress.note(format!("{adopted} of its processes run already and are adopted"));
+        progress.note(format!("adopted {adopted} running processes"));
     }
     let state = state.to_owned();
     Ok(Run {
@@ -196,8 +198,7 @@ fn subnet(
     match ours {
         Some(subnet) if network_is_there => Ok(subnet),
         None if network_is_there => bail!(
-            "a bridge {} is on this machine and not of this state directory: another cell has this \
-             name; choose another --name",
+            "bridge {} exists and belongs to another cell with this name; choose another --name",
             network::bridge(&arguments.name)
         ),
         Some(_) | None => network::choose_subnet(&arguments.name),
@@ -212,7 +213,7 @@ fn require_short_paths(cell: &CellFile) -> Result<()> {
         let length = host.run.join(LONGEST).as_os_str().len();
         if length > 107 {
             bail!(
-                "{} is too long by {} bytes for the path of a socket; choose a shorter --state",
+                "socket path {} is {} bytes too long; choose a shorter --state",
                 host.run.join(LONGEST).display(),
                 length - 107
             );
@@ -237,8 +238,8 @@ fn require_same(before: Option<&CellFile>, wanted: &CellFile) -> Result<()> {
     match differs.iter().find(|(_, differs)| *differs) {
         None => Ok(()),
         Some((option, _)) => bail!(
-            "a cell runs from this state directory with another {option} ({}, ports from {}, {}); \
-             `berth down` it first, or use the same",
+            "a cell is running from this state directory with a different {option} ({}, ports from \
+             {}, {}); stop it with `berth down`, or use the same value",
             before.name,
             before.port_base,
             before.isolation.name()
@@ -264,7 +265,7 @@ fn require_free_ports(cell: &CellFile) -> Result<()> {
     wanted.sort_unstable();
     wanted.dedup();
     let advice = format!(
-        "end what uses it, or choose another --port-base (now {}, {} ports from there on)",
+        "stop that program, or choose another --port-base (the cell uses {} and up, {} ports)",
         cell.port_base,
         ports::SPAN
     );
@@ -305,8 +306,8 @@ async fn start(run: &mut Run, arguments: &UpArguments, progress: &mut Progress) 
     match run.cell.subnet.zip(run.machine.take()) {
         None => {
             progress.done(
-                "hosts share this machine's; guests reach nothing outside, for they would also reach \
-                 its loopback",
+                "hosts share this machine's network; guests have no outside access, which would \
+                 expose its loopback",
             );
         }
         Some((subnet, machine)) => {
@@ -325,7 +326,7 @@ async fn start(run: &mut Run, arguments: &UpArguments, progress: &mut Progress) 
     run.cell.write(&state)?;
     let started = run.members.started(&run.cell).len();
     progress.done(format!(
-        "{started} started: {}, {} of node, keeper and switch ({})",
+        "{started} started: {}, {} with node, keeper and switch ({})",
         summary::count(run.cell.addresses("api").count(), "scheduler"),
         summary::count(run.cell.hosts.len(), "host"),
         share
@@ -365,9 +366,9 @@ async fn undo(mut run: Run, progress: &mut Progress) {
         }
     }
     match failures.is_empty() {
-        true => progress.done("ended what was started; the state stays"),
+        true => progress.done("stopped the started processes; the state is kept"),
         false => progress.done(format!(
-            "{}; `berth down --state {}` tries again",
+            "{}; retry with `berth down --state {}`",
             failures.join("; "),
             run.state.display()
         )),
@@ -406,12 +407,12 @@ async fn detach(state: &Path) -> Result<()> {
         .stderr(log)
         .spawn()
         .context("cannot start the supervisor")?;
-    let mark = mark::Mark::of(child.id())?.context("the supervisor ended at once")?;
+    let mark = mark::Mark::of(child.id())?.context("the supervisor exited immediately")?;
     StateLock::handed_to(state, &mark, Duration::from_secs(30))
         .await
-        .context("the supervisor in the background did not take over")?;
+        .context("the background supervisor did not take over")?;
     line(&format!(
-        "\nberth goes on in the background (pid {}, log {}); `berth down --state {}` ends it",
+        "\nberth runs in the background (pid {}, log {}); stop it with `berth down --state {}`",
         mark.pid,
         path.display(),
         state.display()

@@ -1,13 +1,15 @@
-//! Network namespaces of the hosts of `berth up`, joined by a bridge in the machine's own.
+//! Network namespaces for the hosts of `berth up`, connected by a bridge in the machine's
+//! namespace.
 //!
 //! ```text
 //!   machine: schedulers ── <name>-br 10.83.x.1 ──┬── <name>-v1 ═ eth0 10.83.x.11 in <name>-h1
 //!            masquerade to the outside           └── <name>-v2 ═ eth0 10.83.x.12 in <name>-h2
 //! ```
-//! Promises: guests reach the outside through the machine and nothing of the machine itself but the
-//! nodes listeners of their schedulers and its name servers; nobody outside reaches a host. Making
-//! is idempotent; tearing down removes all of it, also what a killed `up` left half made.
-//! Does not: touch firewall rules of others.
+//! Guarantees: guests reach the outside through the machine. On the machine itself they reach only
+//! the schedulers' node listeners and the name servers. Hosts are unreachable from outside. Setup
+//! is idempotent, and teardown also removes a partial setup left by a killed `up`.
+//!
+//! Other firewall rules are not changed.
 
 use super::firewall;
 use super::resolver::Resolver;
@@ -99,7 +101,7 @@ pub struct MachineLock {
 
 pub fn lock_machine() -> Result<MachineLock> {
     std::fs::create_dir_all(MACHINE_FOLDER)
-        .with_context(|| format!("cannot make {MACHINE_FOLDER}"))?;
+        .with_context(|| format!("cannot create {MACHINE_FOLDER}"))?;
     let path = Path::new(MACHINE_FOLDER).join("network.lock");
     let file = File::create(&path).with_context(|| format!("cannot open {}", path.display()))?;
     rustix::fs::flock(file.as_fd(), rustix::fs::FlockOperation::LockExclusive)
@@ -120,10 +122,10 @@ impl Network {
         self.name_machine()?;
         for host in 1..=self.hosts {
             self.set_up_host(host)
-                .with_context(|| format!("cannot join host {host} to the network"))?;
+                .with_context(|| format!("cannot connect host {host} to the network"))?;
         }
         let mut notes = vec![format!(
-            "bridge {} ({}) joins the namespaces {} to {}",
+            "bridge {} ({}) connects the namespaces {} to {}",
             bridge(&self.name),
             self.subnet,
             namespace(&self.name, 1),
@@ -132,14 +134,14 @@ impl Network {
         match self.open_to_the_outside(listeners, resolver) {
             Ok(made) => notes.extend(made),
             Err(error) => notes.push(format!(
-                "no firewall rules ({error:#}): guests do not reach the outside, but they do reach \
-                 what listens on this machine's own addresses; nftables makes it otherwise"
+                "no firewall rules ({error:#}): guests have no outside access, but can reach \
+                 services on this machine's addresses; install nftables to fix both"
             )),
         }
         if *resolver == Resolver::Unknown {
             notes.push(
-                "this machine's name server is on its loopback, which hosts do not reach: guests \
-                 resolve no names unless they are given --dns"
+                "this machine's name server is on loopback, which hosts cannot reach; guests need \
+                 --dns to resolve names"
                     .to_owned(),
             );
         }
@@ -149,16 +151,16 @@ impl Network {
     fn open_to_the_outside(&self, listeners: &[u16], resolver: &Resolver) -> Result<Vec<String>> {
         firewall::set_up(&self.name, self.subnet, listeners, resolver.servers())?;
         let mut notes = vec![format!(
-            "nft table {}: guests go out by masquerade, nothing comes in",
+            "nft table {}: outbound traffic is masqueraded, inbound is blocked",
             firewall::table(&self.name)
         )];
         notes.extend(self.hold_forwarding()?);
         if firewall::others_refuse() {
             let bridge = bridge(&self.name);
             notes.push(format!(
-                "other rules of this machine refuse forwarding, as Docker Engine's do: allow it \
-                 with `iptables -I FORWARD -i {bridge} -j ACCEPT` and `-o {bridge}`, or guests and \
-                 hosts do not reach each other or the outside"
+                "other firewall rules, such as Docker Engine's, block forwarding, so guests and \
+                 hosts cannot reach each other or the outside; allow it with `iptables -I FORWARD \
+                 -i {bridge} -j ACCEPT` and the same with `-o {bridge}`"
             ));
         }
         Ok(notes)
@@ -260,26 +262,26 @@ impl Network {
         if failures.is_empty() {
             return Ok(());
         }
-        bail!("not all of the network could be removed: {}", failures.join("; "))
+        bail!("cannot remove all of the network: {}", failures.join("; "))
     }
 
     /// Switches IPv4 forwarding on for as long as any cell of this machine needs it.
     fn hold_forwarding(&self) -> Result<Option<String>> {
         let folder = Path::new(MACHINE_FOLDER).join("forwarding");
         std::fs::create_dir_all(&folder)
-            .with_context(|| format!("cannot make {}", folder.display()))?;
+            .with_context(|| format!("cannot create {}", folder.display()))?;
         let off = std::fs::read_to_string(FORWARDING)
             .with_context(|| format!("cannot read {FORWARDING}"))?
             .trim()
             == "0";
         if off {
-            std::fs::write(folder.join(WAS_OFF), "").context("cannot note the forwarding")?;
+            std::fs::write(folder.join(WAS_OFF), "").context("cannot record ip_forward")?;
             std::fs::write(FORWARDING, "1")
                 .with_context(|| format!("cannot write {FORWARDING}"))?;
         }
-        std::fs::write(folder.join(&self.name), "").context("cannot note the forwarding")?;
+        std::fs::write(folder.join(&self.name), "").context("cannot record ip_forward")?;
         Ok(off.then(|| {
-            "switched net.ipv4.ip_forward on; it goes off again with the last cell".to_owned()
+            "enabled net.ipv4.ip_forward until the last local cell stops".to_owned()
         }))
     }
 
@@ -298,7 +300,7 @@ impl Network {
         if !others && folder.join(WAS_OFF).exists() {
             std::fs::write(FORWARDING, "0")
                 .with_context(|| format!("cannot write {FORWARDING}"))?;
-            std::fs::remove_file(folder.join(WAS_OFF)).context("cannot forget the forwarding")?;
+            std::fs::remove_file(folder.join(WAS_OFF)).context("cannot remove the marker")?;
         }
         Ok(())
     }

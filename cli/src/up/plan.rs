@@ -1,9 +1,9 @@
-//! What a cell on one machine consists of: every process with its files and addresses. Pure.
+//! Computes the layout of a local cell: every process with its files and addresses. Does no I/O.
 //!
 //! ```text
 //! <state>/identity.json  cell.json  pki/  certificates/  config/  pid/  log/
 //! <state>/scheduler-1/…             log and snapshots of replica 1
-//! <state>/hosts/h1/{node,keeper,switch}/   what they keep
+//! <state>/hosts/h1/{node,keeper,switch}/   state of each daemon
 //! <state>/datastores/h1-local  shared
 //! <state>/run/h1                    sockets and pid files of container VMs
 //! ```
@@ -19,7 +19,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
-/// Everything that the plan follows from.
+/// The inputs from which the layout is computed.
 #[derive(Clone, Copy, Debug)]
 pub struct Basis<'a> {
     pub identity: &'a Identity,

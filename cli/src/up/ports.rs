@@ -27,7 +27,7 @@ pub struct Ports {
 impl Ports {
     pub fn new(base: u16) -> Result<Self> {
         if !(1024..=u16::MAX - SPAN).contains(&base) {
-            bail!("--port-base {base} must lie in 1024 to {}", u16::MAX - SPAN);
+            bail!("--port-base {base} must be from 1024 to {}", u16::MAX - SPAN);
         }
         Ok(Self { base })
     }
@@ -70,7 +70,7 @@ pub fn require_free(addresses: &[SocketAddr], free_range: &str) -> Result<()> {
             if error.kind() == std::io::ErrorKind::AddrInUse {
                 let holder = holder(address.port())
                     .map_or_else(String::new, |holder| format!(" by {holder}"));
-                bail!("port {} is taken{holder}; {free_range}", address.port());
+                bail!("port {} is in use{holder}; {free_range}", address.port());
             }
             bail!("cannot listen on {address}: {error}");
         }

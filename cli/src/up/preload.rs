@@ -21,7 +21,7 @@ pub async fn load_all(cell: &CellFile, archives: &[PathBuf]) -> Result<String> {
     };
     let present = listed.await.context("cannot list the endpoint's images")?.len();
     if present > 0 {
-        return Ok(format!("{present} from an earlier start, so none is preloaded"));
+        return Ok(format!("{present} already present, so none was preloaded"));
     }
     let mut names = Vec::new();
     for archive in archives {

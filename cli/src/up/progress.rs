@@ -1,7 +1,7 @@
-//! What `berth up` and `berth down` tell while they work: one line a step, on stderr, with a
-//! spinner where a person watches.
+//! Progress output of `berth up` and `berth down`: one line per step on stderr, with a spinner on a
+//! terminal.
 //!
-//! Writing must never end the work: a terminal that went away is ignored.
+//! Write errors are ignored, so a closed terminal does not stop the work.
 
 use indicatif::{ProgressBar, ProgressStyle};
 use std::io::{IsTerminal, Write};

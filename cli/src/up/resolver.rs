@@ -65,7 +65,7 @@ impl Resolver {
         let Some(path) = self.file(state) else { return Ok(()) };
         let text: String =
             self.servers().iter().map(|server| format!("nameserver {server}\n")).collect();
-        replace_file(&path, text.as_bytes()).context("cannot name name servers for the hosts")
+        replace_file(&path, text.as_bytes()).context("cannot write the hosts' resolv.conf")
     }
 }
 

@@ -1,4 +1,4 @@
-//! Runs one program to its end and reads what it says.
+//! Runs a program to completion and returns its output.
 
 use super::tools;
 use anyhow::{Context, Result, bail};

@@ -1,11 +1,12 @@
-//! Signals that `berth up` and `berth down` obey.
+//! Signal handling for `berth up` and `berth down`.
 //!
-//! SIGINT and SIGTERM: take the cell down. SIGUSR1: leave it to someone else (`berth down` sends
-//! it). SIGHUP is ignored: a cell does not end because a terminal was closed.
+//! SIGINT and SIGTERM stop the cell. SIGUSR1, which `berth down` sends, makes the supervisor exit
+//! and leave the cell running. SIGHUP is ignored, so closing the terminal does not stop the cell.
 
 use anyhow::{Context, Result};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
+/// The action that a signal requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Call {
     TakeDown,

@@ -1,4 +1,4 @@
-//! The state directory of a cell: where it is, and that only one program at a time works on it.
+//! The state directory of a local cell, and the lock that gives one program at a time access to it.
 
 use super::mark::Mark;
 use super::members::ended_within;
@@ -20,7 +20,7 @@ pub fn default_directory() -> Result<PathBuf> {
     variable("XDG_STATE_HOME")
         .map(|folder| PathBuf::from(folder).join("berth"))
         .or_else(|| variable("HOME").map(|folder| PathBuf::from(folder).join(".local/state/berth")))
-        .context("no place for the state: give --state, or set HOME")
+        .context("no state directory; pass --state, or set HOME")
 }
 
 /// Makes the directory if need be, and says whether it was made; for its owner only, since keys lie
@@ -36,7 +36,7 @@ pub fn open(directory: Option<PathBuf>) -> Result<(PathBuf, bool)> {
             .recursive(true)
             .mode(0o700)
             .create(&directory)
-            .with_context(|| format!("cannot make {}", directory.display()))?;
+            .with_context(|| format!("cannot create {}", directory.display()))?;
     }
     let whole = directory.canonicalize();
     Ok((whole.with_context(|| format!("cannot find {}", directory.display()))?, made))
@@ -87,7 +87,7 @@ impl StateLock {
             Err(holder) => {
                 let holder = holder.map_or_else(String::new, |mark| format!(" (pid {})", mark.pid));
                 bail!(
-                    "another `berth up` or `berth down`{holder} works on {}; end it with `berth \
+                    "another `berth up` or `berth down`{holder} is using {}; stop it with `berth \
                      down --state {0}`, or choose another --state, --name and --port-base",
                     state.display()
                 )
@@ -114,7 +114,7 @@ impl StateLock {
             async move {
                 match outcome {
                     Ok(Ok(lock)) => Ok(Ok(lock)),
-                    Ok(Err(pid)) => Err(format!("`berth` with pid {pid} does not let go")),
+                    Ok(Err(pid)) => Err(format!("`berth` with pid {pid} holds the lock")),
                     Err(error) => Ok(Err(error)),
                 }
             }
@@ -122,7 +122,7 @@ impl StateLock {
         .await;
         match taken {
             Ok(lock) => lock,
-            Err(reason) => bail!("{reason} of {}; end it first", state.display()),
+            Err(reason) => bail!("{reason} of {}; stop it first", state.display()),
         }
     }
 
@@ -139,7 +139,7 @@ impl StateLock {
             held = held => held.map_err(|reason| anyhow::anyhow!(reason)),
             ended = ended_within(successor, limit) => {
                 ended?;
-                bail!("it ended at once; see {}", state.join("log/up.log").display())
+                bail!("it exited immediately; see {}", state.join("log/up.log").display())
             }
         }
     }

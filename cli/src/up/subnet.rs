@@ -1,5 +1,5 @@
-//! Which network the hosts of a cell share: `10.83.x.0/24`, where x follows from the cell's name
-//! so that it stays the same, and moves on where the machine already knows a route into it.
+//! Chooses the subnet of a local cell: `10.83.x.0/24`. The value of x is derived from the cell's
+//! name, so it is stable. A subnet that overlaps an existing route is skipped.
 
 use anyhow::{Context, Result};
 use serde::{Deserialize, Serialize};
@@ -76,7 +76,7 @@ pub fn networks_in_use(routes: &str, own: &str) -> Result<Vec<Network>> {
         dev: String,
     }
     let routes: Vec<Route> =
-        serde_json::from_str(routes).context("`ip -json route` answered something unexpected")?;
+        serde_json::from_str(routes).context("cannot parse the output of `ip -json route`")?;
     let parsed = routes.iter().filter(|route| route.dev != own).filter_map(|route| {
         let (address, prefix) = route.dst.split_once('/').unwrap_or((&route.dst, "32"));
         // "default" reaches everything and takes nothing.

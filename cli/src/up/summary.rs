@@ -1,4 +1,4 @@
-//! What `berth up` prints once all is ready: the part to copy into a shell, on stdout.
+//! The summary that `berth up` prints to stdout when the cell is ready, with commands to copy.
 
 use super::cell_file::CellFile;
 use super::tools;
@@ -36,7 +36,7 @@ fn text(state: &Path, cell: &CellFile, adopted: usize, has_images: bool) -> Stri
         "  # all processes, addresses and logs: {}\n",
         CellFile::path(state).display()
     ));
-    text.push_str("\nTry, in another terminal after these exports:\n");
+    text.push_str("\nSet these variables in another terminal, then try:\n");
     if !has_images {
         text.push_str("  docker pull busybox    # or `docker load` an archive of `docker save`\n");
     }

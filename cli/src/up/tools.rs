@@ -63,7 +63,7 @@ pub fn require_assets(assets: &Path) -> Result<()> {
         if std::fs::metadata(&file).is_ok_and(|found| found.is_file() && found.len() > 0) {
             continue;
         }
-        bail!("{} is missing or empty; `berth assets` makes such a directory", file.display());
+        bail!("{} is missing or empty; create the assets with `berth assets`", file.display());
     }
     Ok(())
 }

@@ -1,10 +1,10 @@
-//! Networks of the building for `berth up`: on each host a bridge, joined to the cell's own.
+//! External networks for `berth up`: a bridge on each host, connected to the cell's bridge.
 //!
 //! ```text
 //!   <name>-br ── <name>-a1 ═ up-a ── br-lan in <name>-h1 ── container VMs that ask for `lan`
 //! ```
-//! Promises: making is idempotent; nothing is left once the hosts' namespaces are gone. Does not: give a
-//! host an address there.
+//! Guarantees: setup is idempotent, and nothing remains once the hosts' namespaces are removed.
+//! Hosts get no address on these networks.
 
 use super::network::{bridge, has_link, namespace};
 use super::shell::run;
@@ -35,21 +35,21 @@ pub fn read(text: &str) -> Result<Uplink, String> {
             Ok(Uplink { name: name.to_owned(), bridge: bridge.to_owned() })
         }
         Some(_) | None => Err(format!(
-            "`{text}` names no network and bridge; write lan=br-lan, letters, digits and dashes, at \
-             most {INTERFACE_NAME_MAX} of them each"
+            "`{text}` is not NAME=BRIDGE, such as lan=br-lan; each part has at most \
+             {INTERFACE_NAME_MAX} letters, digits and dashes"
         )),
     }
 }
 
 pub fn check(uplinks: &[Uplink]) -> Result<()> {
     if uplinks.len() > LETTERS.len() {
-        bail!("--uplink can be given {} times at most", LETTERS.len());
+        bail!("--uplink can be given at most {} times", LETTERS.len());
     }
     let mut seen = BTreeSet::from(["lo", "eth0"]);
     for Uplink { name, bridge } in uplinks {
         let is_new = seen.insert(bridge);
         if !is_new || uplinks.iter().filter(|other| other.name == *name).count() > 1 {
-            bail!("--uplink {name}={bridge}: each network has a name and a bridge of its own");
+            bail!("--uplink {name}={bridge}: each network needs its own name and bridge");
         }
     }
     Ok(())
@@ -60,7 +60,7 @@ pub fn set_up(name: &str, hosts: u16, uplinks: &[Uplink]) -> Result<()> {
     for host in 1..=hosts {
         for (uplink, letter) in uplinks.iter().zip(LETTERS) {
             join(name, host, letter, &uplink.bridge)
-                .with_context(|| format!("cannot join host {host} to {}", uplink.name))?;
+                .with_context(|| format!("cannot connect host {host} to {}", uplink.name))?;
         }
     }
     Ok(())

@@ -1,4 +1,4 @@
-//! `berth capacity` and `berth what-if`: questions about what would be.
+//! `berth capacity` and `berth what-if`: read-only queries about free capacity and host loss.
 
 use super::connection::Connection;
 use super::demand::{DemandArguments, parse_label};
@@ -7,36 +7,46 @@ use super::refused::told;
 use anyhow::Result;
 use berth_client::view::{CapacityRequest, CapacityView, PlacementItem, WhatIfRequest, WhatIfView};
 
-/// How many more of this shape fit, now and after the loss of any one host.
+/// Count how many more container VMs of a given size fit.
+///
+/// Shows the count for each cluster, and the count after the worst single host failure.
 #[derive(Clone, Debug, clap::Args)]
+#[command(after_help = "Examples:\n  \
+    berth capacity --cpus 2 --memory 4g\n  \
+    berth capacity --memory 512m --cluster default")]
 pub struct CapacityArguments {
     #[command(flatten)]
     demand: DemandArguments,
-    /// What rules select by: name=value; may be given several times.
+    /// Label for placement rules to match, as name=value (repeatable).
     #[arg(long, short, value_parser = parse_label)]
     label: Vec<(String, String)>,
-    /// Whose it would be [default: system].
+    /// Endpoint that would own the container VMs [default: system].
     #[arg(long)]
     endpoint: Option<String>,
-    /// Count no further than this.
+    /// Stop counting at this number.
     #[arg(long)]
     most: Option<u64>,
     #[command(flatten)]
     connection: Connection,
 }
 
-/// What would become of container VMs; nothing is changed.
+/// Simulate a host failure or drain without changing anything.
 #[derive(Clone, Debug, clap::Subcommand)]
+#[command(after_help = "Examples:\n  \
+    berth what-if lose h1 h2\n  \
+    berth what-if drain h1")]
 pub enum WhatIf {
-    /// If these hosts were lost together.
+    /// Show where container VMs would go if these hosts failed together.
     Lose {
+        /// Hosts that fail.
         #[arg(required = true)]
         hosts: Vec<String>,
         #[command(flatten)]
         connection: Connection,
     },
-    /// If this host were to be emptied.
+    /// Show where container VMs would go if this host were drained.
     Drain {
+        /// Host to drain.
         host: String,
         #[command(flatten)]
         connection: Connection,
@@ -68,11 +78,12 @@ fn show_capacity(answer: &CapacityView, format: Format) -> Result<()> {
     output::table(&["cluster", "fit now"], rows)?;
     let Some(loss) = &answer.after_loss else { return Ok(()) };
     let tried = match loss.exact {
-        true => format!("all {} losses tried", loss.tried),
+        true => format!("all {} hosts tried", loss.tried),
         false => format!("the {} largest hosts tried", loss.tried),
     };
     output::line(&format!(
-        "after the loss of {}, the worst of one host: {} fit, {} of its own have no place ({tried})",
+        "after the worst single host failure ({}): {} fit, and {} of its own cannot be placed \
+         ({tried})",
         loss.host, loss.fit, loss.homeless
     ))
 }
@@ -105,5 +116,5 @@ fn show_moves(answer: &WhatIfView, format: Format) -> Result<()> {
         })
         .collect();
     output::table(&["kind", "name", "from", "to"], rows)?;
-    output::line(&format!("{} have a place, {} have none", answer.placed, answer.refused))
+    output::line(&format!("{} can be placed, {} cannot", answer.placed, answer.refused))
 }

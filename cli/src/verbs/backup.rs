@@ -1,4 +1,4 @@
-//! `berth backup`: the cell's state into a file, and whether a file is whole.
+//! `berth backup`: writes the cell's state to a file, or verifies such a file.
 
 use super::connection::Connection;
 use super::output;
@@ -10,17 +10,22 @@ use std::fs::{self, File};
 use std::io::{BufReader, Write};
 use std::path::{Path, PathBuf};
 
-/// Write a backup of the cell's state, from any replica; `berth restore` makes a cell of it.
+/// Back up the cell's state to a file.
 ///
-/// Container VMs, their disks and images are not in it: they stay where they are.
+/// Any replica can serve the backup, and `berth restore` restores a cell from it. The backup does
+/// not include running VMs, disks or images.
 #[derive(Clone, Debug, clap::Args)]
+#[command(after_help = "Examples:\n  \
+    berth backup cell.backup\n  \
+    berth backup --verify cell.backup")]
 pub struct BackupArguments {
-    /// Where to; `-` is standard output. Replaced only by a whole backup.
+    /// Backup file, or `-` for standard output. An existing file is replaced only by a complete
+    /// backup.
     file: PathBuf,
-    /// Read the file instead, check every byte of it and say what it is of.
+    /// Verify an existing backup file and print its summary.
     #[arg(long)]
     verify: bool,
-    /// Take what the replica has, even while the cell has no leader.
+    /// Accept a replica's possibly stale state, even if the cell has no leader.
     #[arg(long, conflicts_with = "verify")]
     stale: bool,
     #[command(flatten)]
@@ -70,16 +75,16 @@ async fn save(client: &Client, stale: bool, aside: &Path, file: &Path) -> Result
 }
 
 async fn take(client: &Client, stale: bool, out: &mut impl Write) -> Result<()> {
-    let pieces = client.backup(stale).await.context("no scheduler gives a backup")?;
+    let pieces = client.backup(stale).await.context("cannot request a backup")?;
     pin_mut!(pieces);
     let mut empty = true;
     while let Some(piece) = pieces.next().await {
         empty = false;
-        out.write_all(&piece.context("the backup was cut off; take it again")?)
+        out.write_all(&piece.context("the backup was interrupted; retry")?)
             .context("cannot write the backup")?;
     }
     if empty {
-        bail!("the scheduler gave an empty backup; ask another replica");
+        bail!("the scheduler returned an empty backup; try another replica");
     }
     out.flush().context("cannot write the backup")
 }

@@ -1,7 +1,7 @@
-//! `berth bench`: measures the control plane on a cell of its own, storage and networks on one that is
-//! up; `berth-simulate` does the work.
+//! `berth bench`: benchmarks the control plane on a temporary cell, and storage and networking on a
+//! running cell. The benchmarks are implemented in `berth-simulate`.
 //!
-//! Ends non-zero when a check fails: figures of a run that went wrong mean nothing.
+//! The exit status is non-zero if a check fails, because the figures of such a run are invalid.
 
 mod network;
 
@@ -12,36 +12,43 @@ use berth_simulate::{Sheet, drs, failover, host_size, pack, place, plan, rules, 
 use clap::{Subcommand, ValueEnum, value_parser};
 use std::path::PathBuf;
 
-/// Measure the control plane on a cell made for it, or storage and networks of one that is up.
+/// Benchmark the control plane, storage and networking.
+///
+/// Control plane benchmarks create their own cell. The storage and network benchmarks use a running
+/// cell.
 #[derive(Debug, Subcommand)]
 pub enum Case {
-    /// The planning process in memory: a cell 85 % full, placements coming and going.
+    /// Measure in-memory planning under churn in a cell that is 85% full.
     Plan(PlanArguments),
-    /// What rules cost beside plain placements, and whether they are kept.
+    /// Measure the cost of placement rules, and check that they hold.
     Rules(RulesArguments),
-    /// Admission control that keeps capacity for the loss of hosts.
+    /// Measure admission control for failover capacity.
     Failover {
         #[command(flatten)]
         size: Size,
     },
-    /// One balancing plan for a skewed cluster.
+    /// Measure one balancing plan for a skewed cluster.
     Drs {
         #[command(flatten)]
         size: Size,
     },
-    /// How few hosts a real mix takes, online and after live migrations.
+    /// Measure bin-packing, online and after live migrations.
     Pack(PackArguments),
-    /// Replicas in processes of their own, with fsync, and simulated nodes.
+    /// Measure placement with real replicas, fsync and simulated nodes.
     Place(PlaceArguments),
-    /// What a full cell weighs, and how long it takes to come back when its leader is killed.
+    /// Measure a full cell's size and its recovery from a killed leader.
     Restart(RestartArguments),
-    /// The same writes through the API of a cell and of etcd, side by side.
+    /// Compare API writes with the same writes to etcd.
     Etcd(EtcdArguments),
-    /// Disks, volumes and snapshots of a cell that is up, beside its host and a Docker Engine.
+    /// Measure disks, volumes and snapshots of a running cell.
+    ///
+    /// Compares them with the host and, optionally, a Docker Engine.
     Storage(StorageArguments),
-    /// Networks of a cell that is up, beside those of a Docker Engine.
+    /// Measure the networks of a running cell.
+    ///
+    /// Optionally compares them with a Docker Engine.
     Network(network::Arguments),
-    /// One replica of `place`.
+    /// Run one replica for `bench place`.
     #[command(hide = true)]
     Replica { configuration: PathBuf },
 }
@@ -53,10 +60,11 @@ const AT_LEAST_ONE: fn() -> clap::builder::RangedI64ValueParser<u32> =
 
 #[derive(Debug, clap::Args)]
 pub struct Size {
-    /// Hosts of the cell [default: 1,000; drs: 100].
+    /// Number of hosts [default: 1000; drs: 100].
     #[arg(long, value_name = "N", value_parser = AT_LEAST_ONE())]
     hosts: Option<u32>,
-    /// Container VMs [default: 10 a host; failover: 20; drs: 2,126].
+    /// Number of container VMs [default: 10 per host; failover: 20 per host; restart: 100 per host;
+    /// drs: 2126].
     #[arg(long, value_name = "M", value_parser = AT_LEAST_ONE())]
     vms: Option<u32>,
     #[command(flatten)]
@@ -65,10 +73,10 @@ pub struct Size {
 
 #[derive(Debug, clap::Args)]
 pub struct Run {
-    /// The same seed makes the same cell and the same requests.
+    /// Random seed. The same seed generates the same cell and requests.
     #[arg(long, default_value_t = 1)]
     seed: u64,
-    /// One JSON object a line, for programs.
+    /// Print one JSON object per line.
     #[arg(long)]
     json: bool,
 }
@@ -82,7 +90,7 @@ impl Size {
     }
 }
 
-/// Which host is taken of those that would do.
+/// Placement strategy.
 #[derive(Clone, Copy, Debug, ValueEnum)]
 enum Strategy {
     Pack,
@@ -102,14 +110,14 @@ impl From<Strategy> for berth_model::Strategy {
 
 #[derive(Debug, clap::Args)]
 pub struct Policy {
-    /// The cluster's policy.
+    /// Placement strategy of the cluster.
     #[arg(long, value_enum, default_value = "spread")]
     strategy: Strategy,
-    /// Requests that are decided before they are applied as one command.
+    /// Number of requests decided together and applied as one command.
     #[arg(long, value_name = "B", default_value_t = 256, value_parser = AT_LEAST_ONE())]
     batch: u32,
-    /// A real workload: azure:FILE, huawei:HOSTS,RACKS,REQUESTS or alibaba:NODES,PODS (csv or
-    /// csv.gz); made up without it.
+    /// Workload trace in csv or csv.gz files: azure:FILE, huawei:HOSTS,RACKS,REQUESTS or
+    /// alibaba:NODES,PODS [default: a synthetic workload].
     #[arg(long, value_name = "T")]
     trace: Option<trace::Source>,
 }
@@ -120,16 +128,16 @@ pub struct PlanArguments {
     size: Size,
     #[command(flatten)]
     policy: Policy,
-    /// Also measure up to so many planner threads on one snapshot.
+    /// Also measure up to this many planner threads on one snapshot.
     #[arg(long, value_name = "P", default_value_t = 1, value_parser = value_parser!(u32).range(1..=64))]
     planners: u32,
-    /// A host of the replayed Azure trace.
+    /// Host size for the Azure trace replay.
     #[arg(long, value_name = "VCPU,GIB", default_value = "40,112", value_parser = host)]
     host: Resources,
-    /// The churn alone, on cells of 100 to 100,000 hosts, as a table.
+    /// Run only the churn case, on cells of 100 to 100,000 hosts, and print a table.
     #[arg(long, conflicts_with_all = ["only", "trace"])]
     growth: bool,
-    /// One case: churn, container-vms, planners, replay or quality.
+    /// Run only one case: churn, container-vms, planners, replay or quality.
     #[arg(long, value_name = "CASE", default_value = "", hide_default_value = true)]
     only: String,
 }
@@ -146,19 +154,19 @@ pub struct RulesArguments {
 pub struct PackArguments {
     #[command(flatten)]
     run: Run,
-    /// A real workload, as `bench plan` takes it; made up without it.
+    /// Workload trace, as for `bench plan` [default: a synthetic workload].
     #[arg(long, value_name = "T")]
     trace: Option<trace::Source>,
-    /// Requests of the trace after which is looked who is alive; those arrive, in their order.
+    /// Number of trace requests to read. The VMs still alive after them are placed in order.
     #[arg(long, value_name = "K", default_value_t = 50_000, value_parser = AT_LEAST_ONE())]
     first: u32,
-    /// What a host has.
+    /// Host size.
     #[arg(long, value_name = "VCPU,GIB", default_value = "40,112", value_parser = host)]
     host: Resources,
-    /// Requests that are decided before they are applied as one command.
+    /// Number of requests decided together and applied as one command.
     #[arg(long, value_name = "B", default_value_t = 64, value_parser = AT_LEAST_ONE())]
     batch: u32,
-    /// Live migrations at most, in percent of the container VMs.
+    /// Maximum number of live migrations, as a percentage of the container VMs.
     #[arg(long, value_name = "PERCENT", default_value_t = 10, value_parser = value_parser!(u32).range(0..=100))]
     moves: u32,
 }
@@ -167,25 +175,25 @@ pub struct PackArguments {
 pub struct PlaceArguments {
     #[command(flatten)]
     size: Size,
-    /// Schedulers of the cell, an odd number.
+    /// Number of scheduler replicas (odd).
     #[arg(long, default_value_t = 3)]
     replicas: u32,
-    /// Placements in one request of the batch cases.
+    /// Placements per request in the batch cases.
     #[arg(long, value_name = "B", default_value_t = 1000, value_parser = AT_LEAST_ONE())]
     batch: u32,
-    /// Requests for one placement each that are in flight at once.
+    /// Number of concurrent single-placement requests.
     #[arg(long, value_name = "K", default_value_t = 1000, value_parser = AT_LEAST_ONE())]
     in_flight: u32,
-    /// Threads that decide placements, of each replica.
+    /// Placement threads per replica.
     #[arg(long, value_name = "P", default_value_t = 1, value_parser = value_parser!(u32).range(1..=64))]
     planners: u32,
-    /// Through the HTTP API of replicas that run as `berth scheduler`.
+    /// Use the HTTP API of replicas that run as `berth scheduler`.
     #[arg(long)]
     http: bool,
-    /// So many cells of their own on this machine, which share hosts and container VMs evenly.
+    /// Number of independent cells on this machine. Hosts and container VMs are divided evenly.
     #[arg(long, value_name = "C", default_value_t = 1, value_parser = value_parser!(u32).range(1..=100))]
     cells: u32,
-    /// Where the logs lie while it runs; must be on a disk [default: the temporary directory].
+    /// Directory for the Raft logs, which must be on a disk [default: the temporary directory].
     #[arg(long, value_name = "DIR")]
     directory: Option<PathBuf>,
 }
@@ -194,57 +202,58 @@ pub struct PlaceArguments {
 pub struct RestartArguments {
     #[command(flatten)]
     size: Size,
-    /// How often the leader is killed.
+    /// Number of times to kill the leader.
     #[arg(long, value_name = "N", default_value_t = 5, value_parser = value_parser!(u32).range(1..=1000))]
     rounds: u32,
-    /// Where the logs lie while it runs; must be on a disk [default: the temporary directory].
+    /// Directory for the Raft logs, which must be on a disk [default: the temporary directory].
     #[arg(long, value_name = "DIR")]
     directory: Option<PathBuf>,
 }
 
 #[derive(Debug, clap::Args)]
 pub struct EtcdArguments {
-    /// The program `etcd`; `cargo xtask bench-etcd` fetches one and gives it here.
+    /// Path of the etcd binary. `cargo xtask bench-etcd` downloads one and passes it.
     #[arg(long, value_name = "FILE")]
     program: PathBuf,
-    /// Writes to each of both in every larger case.
+    /// Number of writes to each system in the larger cases.
     #[arg(long, value_name = "N", default_value_t = 20_000, value_parser = value_parser!(u32).range(64..=1_000_000))]
     writes: u32,
-    /// Where the logs of both lie while it runs; must be on a disk [default: the temporary
+    /// Directory for the logs of both systems, which must be on a disk [default: the temporary
     /// directory].
     #[arg(long, value_name = "DIR")]
     directory: Option<PathBuf>,
-    /// One JSON object a line, for programs.
+    /// Print one JSON object per line.
     #[arg(long)]
     json: bool,
 }
 
 #[derive(Debug, clap::Args)]
 pub struct StorageArguments {
-    /// Docker endpoint of the cell, with the image `fio` [default: as `docker` has it].
+    /// Docker endpoint of the cell, which must have the image `fio` [default: the endpoint that
+    /// `docker` uses].
     #[arg(long, value_name = "HOST")]
     docker: Option<String>,
-    /// A Docker Engine to measure beside it, with the same image.
+    /// Docker Engine to compare with, which must have the same image.
     #[arg(long, value_name = "HOST")]
     engine: Option<String>,
-    /// Where the host is measured, best on the disk of the cell's datastore [default: the temporary
-    /// directory].
+    /// Directory for the host measurement, ideally on the same disk as the cell's datastore
+    /// [default: the temporary directory].
     #[arg(long, value_name = "DIR")]
     directory: Option<PathBuf>,
-    /// So many volumes are made, and removed at the end.
+    /// Number of volumes to create and remove.
     #[arg(long, value_name = "N", default_value_t = 1000, value_parser = value_parser!(u32).range(1..=100_000))]
     volumes: u32,
-    /// How long each of fio's five jobs runs at each place, in seconds.
+    /// Duration of each of the five fio jobs on each target, in seconds.
     #[arg(long, value_name = "N", default_value_t = 10, value_parser = value_parser!(u32).range(1..=3600))]
     seconds: u32,
-    /// One JSON object a line, for programs.
+    /// Print one JSON object per line.
     #[arg(long)]
     json: bool,
 }
 
 /// `VCPU,GIB`.
 fn host(text: &str) -> Result<Resources, String> {
-    let wrong = || format!("`{text}` is no host: write cores and GiB as 40,112");
+    let wrong = || format!("`{text}` is not a host size; write CPUs and GiB, as in 40,112");
     let (cpus, gib) = text.split_once(',').ok_or_else(wrong)?;
     match (cpus.trim().parse(), gib.trim().parse()) {
         (Ok(cpus @ 1..=65_536), Ok(gib @ 1..=1_048_576)) => Ok(host_size(cpus, gib)),
@@ -362,13 +371,13 @@ async fn run_place(arguments: PlaceArguments) -> Result<()> {
 }
 
 fn program() -> Result<PathBuf> {
-    std::env::current_exe().context("cannot find the berth program")
+    std::env::current_exe().context("cannot find the berth executable")
 }
 
 fn show(sheet: &Sheet, json: bool) -> Result<()> {
     output::text(&if json { sheet.json()? } else { sheet.text() })?;
     let failed = sheet.failed();
-    ensure!(failed == 0, "{failed} check(s) failed; the figures do not count");
+    ensure!(failed == 0, "{failed} check(s) failed; the results are invalid");
     Ok(())
 }
 

@@ -9,28 +9,35 @@ use berth_client::view::StopRequest;
 
 /// Start a container VM.
 #[derive(Clone, Debug, clap::Args)]
+#[command(after_help = "Examples:\n  \
+    berth start web")]
 pub struct StartArguments {
-    /// Id, start of an id, or name.
+    /// Name, ID or ID prefix of the container VM.
     container: String,
-    /// Answer at once, not only when its process runs.
+    /// Do not wait until its process is running.
     #[arg(long)]
     no_wait: bool,
     #[command(flatten)]
     connection: Connection,
 }
 
-/// Stop a container VM: a signal, then after the grace SIGKILL.
+/// Stop a container VM.
+///
+/// Sends the stop signal, then SIGKILL after the grace period.
 #[derive(Clone, Debug, clap::Args)]
+#[command(after_help = "Examples:\n  \
+    berth stop web\n  \
+    berth stop web --signal SIGINT --grace 30")]
 pub struct StopArguments {
-    /// Id, start of an id, or name.
+    /// Name, ID or ID prefix of the container VM.
     container: String,
-    /// Name or number [default: the container's own].
+    /// Signal name or number [default: the container's stop signal].
     #[arg(long, short)]
     signal: Option<String>,
-    /// Seconds until SIGKILL [default: the container's own].
+    /// Seconds to wait before SIGKILL [default: the container's stop timeout].
     #[arg(long, short = 't', value_parser = super::units::parse_seconds::<u32>)]
     grace: Option<u32>,
-    /// Answer at once, not only when it has exited.
+    /// Do not wait until it has exited.
     #[arg(long)]
     no_wait: bool,
     #[command(flatten)]
@@ -39,13 +46,15 @@ pub struct StopArguments {
 
 /// Delete a container VM and its disk.
 #[derive(Clone, Debug, clap::Args)]
+#[command(after_help = "Examples:\n  \
+    berth delete web --force")]
 pub struct DeleteArguments {
-    /// Id, start of an id, or name.
+    /// Name, ID or ID prefix of the container VM.
     container: String,
-    /// End it if it runs.
+    /// Kill the container VM if it is running.
     #[arg(long, short)]
     force: bool,
-    /// Answer at once, not only when its disk is gone.
+    /// Do not wait until its disk is deleted.
     #[arg(long)]
     no_wait: bool,
     #[command(flatten)]

@@ -1,4 +1,4 @@
-//! How a command reaches the API, and what it shows there.
+//! The flags that select a scheduler, the credentials and the output format.
 
 use super::output::Format;
 use super::secret::{self, Secret};
@@ -7,29 +7,30 @@ use berth_client::{Client, Security};
 use berth_wire::tls::{Tls, TlsFiles, Trust};
 use std::path::PathBuf;
 
-/// Taken by every command that speaks to `/v1`.
+/// Arguments common to all commands that call `/v1`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Connection {
-    /// Schedulers to ask, one after the other until one can serve [default: as in ~/.config/berth/client.toml,
-    /// else http://127.0.0.1:7101].
+    /// Comma-separated scheduler URLs, tried in order [default: from ~/.config/berth/client.toml,
+    /// otherwise http://127.0.0.1:7101].
     #[arg(long, env = "BERTH_API", value_name = "URL", value_delimiter = ',')]
     pub api: Vec<String>,
-    /// Certificate of the cell's authority, for https.
+    /// CA certificate of the cell, for HTTPS.
     #[arg(long, env = "BERTH_CA", value_name = "FILE")]
     pub ca: Option<PathBuf>,
-    /// Certificate to show, for https.
+    /// Client certificate, for HTTPS.
     #[arg(long, env = "BERTH_CERTIFICATE", value_name = "FILE")]
     pub certificate: Option<PathBuf>,
-    /// Its key.
+    /// Private key of the client certificate.
     #[arg(long, env = "BERTH_KEY", value_name = "FILE")]
     pub key: Option<PathBuf>,
-    /// Token to show. Others on this machine can read it in the list of processes: a file is better.
+    /// API token. Prefer --token-file: other local users can see this flag in the process list.
     #[arg(long, env = "BERTH_TOKEN", hide_env_values = true, value_name = "TOKEN")]
     pub token: Option<Secret>,
-    /// File that holds the token, if --token does not name one; only you may read it.
+    /// File that contains the API token, used if --token is not set. Only its owner may have access
+    /// to it.
     #[arg(long, env = "BERTH_TOKEN_FILE", value_name = "FILE")]
     pub token_file: Option<PathBuf>,
-    /// How the answer is shown.
+    /// Output format.
     #[arg(long, short, value_enum, default_value = "table")]
     pub output: Format,
 }
@@ -78,7 +79,7 @@ impl Connection {
             (Some(ca), Some(certificate), Some(key)) => {
                 let files =
                     TlsFiles { ca: ca.clone(), certificate: certificate.clone(), key: key.clone() };
-                let tls = Tls::load(&files).context("cannot use the certificate")?;
+                let tls = Tls::load(&files).context("cannot load the certificate")?;
                 Client::with(&self.api, Security::Certificate(&tls))?
             }
             (Some(ca), None, None) => {
@@ -86,7 +87,7 @@ impl Connection {
                 Client::with(&self.api, Security::Authority(&trust))?
             }
             (None, None, None) => Client::with(&self.api, Security::Plain)?,
-            (_, _, _) => bail!("--certificate and --key go together, and with --ca"),
+            (_, _, _) => bail!("--certificate and --key must be used together, and require --ca"),
         };
         let token = match (&self.token, &self.token_file) {
             (Some(token), _) => token.credential().context("--token")?,

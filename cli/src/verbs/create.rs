@@ -12,45 +12,51 @@ use std::collections::BTreeMap;
 
 /// Create a container VM.
 #[derive(Clone, Debug, clap::Args)]
+#[command(after_help = "Examples:\n  \
+    berth create --endpoint default --name web --memory 512m --start nginx\n  \
+    berth create --endpoint default --cpus 2 --host h1 --rm --start busybox sleep 60")]
 pub struct Arguments {
-    /// Reference or id of an image that is there.
+    /// Reference or ID of an image of the endpoint.
     image: String,
-    /// Arguments of its process, in place of the image's.
+    /// Command and arguments [default: the image's command].
     #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
     command: Vec<String>,
     #[command(flatten)]
     demand: DemandArguments,
-    /// Made up if absent.
+    /// Name of the container VM [default: a generated name].
     #[arg(long)]
     name: Option<String>,
-    /// The endpoint that is to own it [default: system].
+    /// Endpoint that owns the container VM [default: system].
     #[arg(long)]
     endpoint: Option<String>,
-    /// `NAME=value`; may be given several times.
+    /// Environment variable, as NAME=value (repeatable).
     #[arg(long, short)]
     env: Vec<String>,
-    /// `name=value`; may be given several times.
+    /// Label, as name=value (repeatable).
     #[arg(long, short, value_parser = parse_label)]
     label: Vec<(String, String)>,
+    /// User to run the process as.
     #[arg(long, short)]
     user: Option<String>,
+    /// Working directory of the process.
     #[arg(long, short)]
     workdir: Option<String>,
+    /// Host name inside the container.
     #[arg(long)]
     hostname: Option<String>,
-    /// Id of a reservation that it is made on: with its host and its datastore.
+    /// Reservation to use. The container VM gets the reservation's host and datastore.
     #[arg(long, value_name = "ID")]
     reservation: Option<String>,
-    /// Remove it once it has exited.
+    /// Remove the container VM when it exits.
     #[arg(long)]
     rm: bool,
-    /// Start it, too.
+    /// Start the container VM after creating it.
     #[arg(long)]
     start: bool,
-    /// Answer at once, not only when it is placed (and started).
+    /// Do not wait until it is placed (and started, with --start).
     #[arg(long)]
     no_wait: bool,
-    /// Two creations with the same key make one container VM.
+    /// Key that makes retries safe: requests with the same key create one container VM.
     #[arg(long, value_name = "KEY")]
     idempotency_key: Option<IdempotencyKey>,
     #[command(flatten)]

@@ -1,55 +1,55 @@
-//! What a container VM or a placement asks of its place, as flags.
+//! The flags for the resources and constraints of a container VM or a placement.
 
 use super::units::{self, parse_bytes, parse_cpus};
 use berth_client::view::{DemandRequest, DemandView};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, clap::Args)]
-#[command(next_help_heading = "What it asks of its place")]
+#[command(next_help_heading = "Request options")]
 pub struct DemandArguments {
-    /// CPUs: 2, 0.5.
+    /// Number of CPUs, such as 2 or 0.5.
     #[arg(long, value_parser = parse_cpus)]
     pub cpus: Option<u64>,
-    /// Memory limit of the container: 512m, 2g.
+    /// Memory limit of the container, such as 512m or 2g.
     #[arg(long, short, value_parser = parse_bytes)]
     pub memory: Option<u64>,
-    /// Memory of the whole machine, in place of the class that holds the limit.
+    /// Total memory of the VM, such as 1g [default: the memory class that fits the limit].
     #[arg(long, value_parser = parse_bytes)]
     pub machine_memory: Option<u64>,
-    /// Memory that is never overcommitted.
+    /// Amount of memory that is never overcommitted, such as 256m.
     #[arg(long, value_name = "MEMORY", value_parser = parse_bytes)]
     pub reserve_memory: Option<u64>,
-    /// Weight among the container VMs of a host when cpu is short, 1 to 10000; 100 is usual.
+    /// Relative CPU weight under contention on the host, 1 to 10000 [default: 100].
     #[arg(long, value_name = "WEIGHT")]
     pub cpu_shares: Option<u16>,
-    /// The same for memory.
+    /// Relative memory weight under contention on the host, 1 to 10000 [default: 100].
     #[arg(long, value_name = "WEIGHT")]
     pub memory_shares: Option<u16>,
-    /// Size of its own disk: 8g.
+    /// Size of the delta disk (the writable layer), such as 8g.
     #[arg(long, value_parser = parse_bytes)]
     pub disk: Option<u64>,
-    /// Bind cpu and memory to so many NUMA nodes, 1 or 2.
+    /// Bind CPU and memory to this many NUMA nodes, 1 or 2.
     #[arg(long, value_name = "NODES")]
     pub numa: Option<u8>,
-    /// Countable things of the host: gpu=2; may be given several times.
+    /// Countable host resource to allocate, such as gpu=2 (repeatable).
     #[arg(long = "resource", value_name = "NAME=COUNT", value_parser = parse_resource)]
     pub resources: Vec<(String, u64)>,
-    /// Label that the host must carry: name=value; may be given several times.
+    /// Label that the host must have (repeatable).
     #[arg(long = "host-label", value_name = "NAME=VALUE", value_parser = parse_label)]
     pub host_labels: Vec<(String, String)>,
-    /// Label that its datastore must carry: name=value; may be given several times.
+    /// Label that the datastore must have (repeatable).
     #[arg(long = "datastore-label", value_name = "NAME=VALUE", value_parser = parse_label)]
     pub datastore_labels: Vec<(String, String)>,
-    /// Only in this cluster.
+    /// Place only in this cluster.
     #[arg(long)]
     pub cluster: Option<String>,
-    /// Only on this host.
+    /// Place only on this host.
     #[arg(long)]
     pub host: Option<String>,
-    /// Only on this datastore.
+    /// Place only on this datastore.
     #[arg(long)]
     pub datastore: Option<String>,
-    /// The higher goes first, and may displace the lower where the cluster's policy allows:
-    /// -1000 to 1000.
+    /// Priority, -1000 to 1000. Higher priorities are placed first, and can preempt lower ones if
+    /// the cluster's policy allows it.
     #[arg(long, allow_hyphen_values = true)]
     pub priority: Option<i16>,
 }
@@ -90,7 +90,7 @@ pub fn parse_label(text: &str) -> Result<(String, String), String> {
 }
 
 fn parse_resource(text: &str) -> Result<(String, u64), String> {
-    let wrong = || format!("`{text}` is not a countable thing; write it as gpu=2");
+    let wrong = || format!("`{text}` is not a resource and a count; write it as gpu=2");
     let (name, count) = text.split_once('=').ok_or_else(wrong)?;
     let count = count.parse().ok().filter(|count| *count > 0).ok_or_else(wrong)?;
     Ok((name.to_owned(), count))

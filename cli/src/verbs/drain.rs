@@ -1,4 +1,4 @@
-//! `berth datastore drain`: empties a datastore, and tells whatever stays.
+//! `berth datastore drain`: moves the volumes off a datastore and reports everything that remains.
 
 use super::connection::Connection;
 use super::output::{self, Format};
@@ -8,13 +8,15 @@ use anyhow::{Context, Result, bail};
 use berth_client::view::{DrainRequest, DrainView, DrainedVolumeView};
 use berth_client::{Client, WriteOptions};
 
-/// Place nothing new on a datastore, and move its volumes elsewhere.
+/// Move all volumes off a datastore and stop new placements on it.
 #[derive(Clone, Debug, clap::Args)]
+#[command(after_help = "Examples:\n  \
+    berth datastore drain old-nfs --to shared")]
 pub struct Arguments {
-    /// Name or id.
+    /// Name or ID of the datastore.
     datastore: String,
-    /// Where all volumes go, by name or id [default: for each the one with the most room of the same class
-    /// that all of its hosts reach].
+    /// Name or ID of the target datastore [default: for each volume, the datastore of the same
+    /// class with the most free space that all its hosts reach].
     #[arg(long, value_name = "DATASTORE")]
     to: Option<String>,
     #[command(flatten)]
@@ -31,11 +33,11 @@ pub async fn run(arguments: Arguments) -> Result<()> {
         () = moved(&client, &begun.volumes, format) => {}
         interrupted = tokio::signal::ctrl_c() => {
             interrupted.context("cannot listen for signals")?;
-            bail!("the moves go on; `berth volume cancel` ends one");
+            bail!("interrupted; the moves continue, and `berth volume cancel` cancels one");
         }
     }
     let left = told(client.datastore_drain(&datastore).await)
-        .with_context(|| format!("what is left on `{datastore}` is not known"))?;
+        .with_context(|| format!("cannot list the remaining contents of `{datastore}`"))?;
     let left = with_reasons(left, &begun.volumes);
     let is_empty = left == DrainView::default();
     match format {
@@ -44,7 +46,7 @@ pub async fn run(arguments: Arguments) -> Result<()> {
         Format::Table => output::table(&["kind", "name", "why it is there"], rows(&left))?,
     }
     if !is_empty {
-        bail!("{datastore} is not empty; what stays goes with the next drain");
+        bail!("{datastore} is not empty; resolve the reasons above and drain it again");
     }
     Ok(())
 }
@@ -79,17 +81,17 @@ fn rows(left: &DrainView) -> Vec<Vec<String>> {
         |kind: &str, name: &String, why: &str| vec![kind.to_owned(), name.clone(), why.to_owned()];
     let volumes = left.volumes.iter().map(|volume| {
         let why = match (&volume.to, &volume.stays) {
-            (Some(to), _) => format!("it is on its way to {to}"),
+            (Some(to), _) => format!("it is moving to {to}"),
             (None, Some(reason)) => reason.clone(),
-            (None, None) => "it came since; drain again".to_owned(),
+            (None, None) => "it is new; drain again".to_owned(),
         };
         row("volume", &volume.volume, &why)
     });
     let vms = left.container_vms.iter();
-    let vms = vms.map(|name| row("container VM", name, "its own disk stays where it was made"));
+    let vms = vms.map(|name| row("container VM", name, "a drain does not move its delta disk"));
     let images = left.images.iter().map(|name| row("image", name, "no other datastore has it"));
     let unknown = left.unknown.iter();
-    let unknown = unknown.map(|path| row("files", path, "the cell knows no volume there"));
+    let unknown = unknown.map(|path| row("files", path, "the files belong to no known volume"));
     volumes.chain(vms).chain(images).chain(unknown).collect()
 }
 
@@ -117,7 +119,7 @@ mod tests {
         };
         let rows = rows(&with_reasons(left, &begun));
         let told: Vec<&str> = rows.iter().map(|row| row[2].as_str()).collect();
-        assert_eq!(told[..3], ["the disk is full", "it is busy", "it came since; drain again"]);
+        assert_eq!(told[..3], ["the disk is full", "it is busy", "it is new; drain again"]);
         let kinds: Vec<&str> = rows[3..].iter().map(|row| row[0].as_str()).collect();
         assert_eq!(kinds, ["container VM", "image", "files"]);
     }

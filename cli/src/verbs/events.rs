@@ -1,4 +1,4 @@
-//! `berth events`: what happened, in the order of the log.
+//! `berth events`: prints the cell's events in log order.
 
 use super::connection::Connection;
 use super::output::{self, Format};
@@ -9,13 +9,16 @@ use berth_model::revision::OpaqueRevision;
 use futures_util::StreamExt;
 use std::pin::pin;
 
-/// Show what happened; with --follow, go on until interrupted.
+/// Show the cell's events.
 #[derive(Clone, Debug, clap::Args)]
+#[command(after_help = "Examples:\n  \
+    berth events\n  \
+    berth events --follow --output json")]
 pub struct Arguments {
-    /// Only what came after this revision [default: the oldest that is kept].
+    /// Show only events after this revision [default: start at the oldest retained event].
     #[arg(long, value_name = "REVISION")]
     after: Option<OpaqueRevision>,
-    /// Go on with what happens, without a gap.
+    /// Keep printing new events until interrupted.
     #[arg(long, short)]
     follow: bool,
     #[command(flatten)]
@@ -39,7 +42,7 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     }
     let mut revisions = pin!(client.follow(after));
     while let Some(revision) = revisions.next().await {
-        let revision = revision.context("the stream of events broke off")?;
+        let revision = revision.context("the event stream was interrupted")?;
         revision.events.iter().try_for_each(|event| show(event, format))?;
     }
     Ok(())

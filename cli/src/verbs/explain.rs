@@ -1,4 +1,4 @@
-//! `berth explain`: where a container VM would go, or why it goes nowhere.
+//! `berth explain`: shows where a container VM would be placed, or why it cannot be placed.
 
 use super::connection::Connection;
 use super::demand::{DemandArguments, described, parse_label};
@@ -9,21 +9,26 @@ use berth_client::view::{
 };
 use berth_client::{Client, ListQuery};
 
-/// Say where a container VM would be placed, or which filter refuses which host and what smaller
-/// wish would fit. Nothing is created. Ends non-zero if a wish fits nowhere.
+/// Explain where a container VM would be placed, or why it cannot be.
+///
+/// Shows the chosen host, or the filter that rejects each host and a smaller request that would
+/// fit. Nothing is created. The exit status is non-zero if the request fits nowhere.
 #[derive(Clone, Debug, clap::Args)]
+#[command(after_help = "Examples:\n  \
+    berth explain web\n  \
+    berth explain --cpus 8 --memory 16g")]
 pub struct Arguments {
-    /// An existing container VM (id or name): why it is where it is, or waits.
+    /// Name or ID of an existing container VM, to show its placement or why it is waiting.
     container: Option<String>,
     #[command(flatten)]
     demand: DemandArguments,
-    /// Where this image can be reached [default: any image that the cell has].
+    /// Image that the host must be able to reach [default: any image in the cell].
     #[arg(long)]
     image: Option<String>,
-    /// What rules select by: name=value; may be given several times.
+    /// Label for placement rules to match, as name=value (repeatable).
     #[arg(long, short, value_parser = parse_label)]
     label: Vec<(String, String)>,
-    /// Whose it would be, with the quota and rules of that one [default: system].
+    /// Endpoint whose quota and rules apply [default: system].
     #[arg(long)]
     endpoint: Option<String>,
     #[command(flatten)]
@@ -40,7 +45,7 @@ pub async fn run(arguments: Arguments) -> Result<()> {
                     && arguments.image.is_none()
                     && arguments.label.is_empty()
                     && arguments.endpoint.is_none(),
-                "name a container, or a demand to try; not both"
+                "pass either a container VM or the flags of a request, not both"
             );
             existing(&client.container_vm(&container).await?, format)
         }
@@ -59,7 +64,7 @@ pub async fn run(arguments: Arguments) -> Result<()> {
             let placement = client.try_container_vm(&request).await?;
             wish(&placement, format)?;
             // A script must be able to tell by the exit code.
-            anyhow::ensure!(placement.place.is_some(), "no host will take it, as said above");
+            anyhow::ensure!(placement.place.is_some(), "no host can take this request");
             Ok(())
         }
     }
@@ -72,7 +77,7 @@ async fn any_image(client: &Client, endpoint: Option<String>) -> Result<String> 
     let images = client.images(&query).await?.items;
     let image = images.into_iter().next();
     let none =
-        || format!("{whose} has no image yet; load one, or ask `berth place`, which needs none");
+        || format!("{whose} has no image yet; load one, or use `berth place`, which needs none");
     image.map(|image| image.id).with_context(none)
 }
 
@@ -118,7 +123,7 @@ fn wish(trial: &TrialView, format: Format) -> Result<()> {
                 place.cluster
             ))?;
             trial.victims.iter().try_for_each(|victim| {
-                output::line(&format!("{} {} would give way", victim.kind, victim.id))
+                output::line(&format!("{} {} would be preempted", victim.kind, victim.id))
             })
         }
         (None, Some(explanation)) => {

@@ -1,4 +1,4 @@
-//! `berth ha`: how a cluster meets the loss of hosts, and when and how fast it moves what runs.
+//! `berth ha`: a cluster's policy for failover, migration and balancing.
 
 use super::connection::Connection;
 use super::output::{self, Format};
@@ -9,24 +9,34 @@ use berth_client::WriteOptions;
 use berth_client::view::{AvailabilityPatch, AvailabilityView};
 use berth_model::availability::{BalancingGoal, BalancingMode, IsolationResponse, ShutdownPolicy};
 
-/// Show and change how a cluster meets the loss of hosts, and how it moves what runs.
+/// Manage a cluster's failover, migration and balancing policy.
 #[derive(Clone, Debug, clap::Subcommand)]
+#[command(after_help = "Examples:\n  \
+    berth ha show default\n  \
+    berth ha set default --lease-seconds 20 --balancing automatic")]
 pub enum Verb {
-    /// Show the policy, and whether the cluster is braked.
+    /// Show the policy and the state of the brake.
     Show(Cluster),
-    /// Set what the flags name; the rest stays.
+    /// Change the given settings and keep the others.
+    ///
+    /// The defaults below are those of a new cluster.
     Set(Box<Set>),
-    /// Have what lost hosts ran started elsewhere.
+    /// Enable automatic fencing and failover.
     Arm(Cluster),
-    /// Have hosts watched and incidents recorded, but nothing more fenced.
+    /// Disable automatic fencing and failover.
+    ///
+    /// Hosts are still monitored, and incidents are still recorded.
     Disarm(Cluster),
-    /// Let a cluster that lost many hosts at once start what they ran elsewhere.
+    /// Resume failover after many hosts failed at once.
+    ///
+    /// The brake is a circuit breaker. It stops fencing when too many hosts become unresponsive at
+    /// the same time.
     ReleaseBrake(Cluster),
 }
 
 #[derive(Clone, Debug, clap::Args)]
 pub struct Cluster {
-    /// Name or id.
+    /// Name or ID of the cluster.
     cluster: String,
     #[command(flatten)]
     connection: Connection,
@@ -34,60 +44,66 @@ pub struct Cluster {
 
 #[derive(Clone, Debug, clap::Args)]
 pub struct Set {
-    /// How long a host's lease on a datastore lasts without renewal: 5 to 600.
+    /// Duration of a host's datastore lease in seconds, 5 to 600 (default 10).
     #[arg(long, value_name = "SECONDS", value_parser = crate::verbs::units::parse_seconds::<u32>)]
     lease_seconds: Option<u32>,
-    /// After so long a silence of a host whose leases nobody can read, what is at-least-one starts
-    /// elsewhere; no less than the lease.
+    /// Seconds before at-least-one VMs fail over when their host is unresponsive and its leases are
+    /// unreadable. At least --lease-seconds (default 60).
     #[arg(long, value_name = "SECONDS", value_parser = crate::verbs::units::parse_seconds::<u32>)]
     unheard_seconds: Option<u32>,
-    /// What becomes of container VMs on a host that reaches nobody: leave, shut-down or power-off.
+    /// Action for container VMs on an isolated host: leave, shut-down or power-off (default
+    /// shut-down).
     #[arg(long, value_name = "RESPONSE", value_parser = parse_word::<IsolationResponse>)]
     isolation: Option<IsolationResponse>,
-    /// A host that gets a TCP answer from one of these is not isolated; up to 8, or none.
+    /// Up to 8 addresses, or `none`. A host that gets a TCP response from one of them is not
+    /// isolated (default none).
     #[arg(long, value_name = "ADDRESS:PORT,...", value_parser = parse_addresses)]
     isolation_addresses: Option<Addresses>,
-    /// Restarts that are under way at once, for each host that is left: 1 to 256.
+    /// Concurrent failover restarts per surviving host, 1 to 256 (default 8).
     #[arg(long, value_name = "COUNT")]
     restarts_per_host: Option<u32>,
-    /// The same for each datastore: 1 to 4096.
+    /// Concurrent failover restarts per datastore, 1 to 4096 (default 64).
     #[arg(long, value_name = "COUNT")]
     restarts_per_datastore: Option<u32>,
-    /// What becomes of container VMs on a host that is to be switched off: conditional, freeze,
-    /// failover or migrate.
+    /// Action for container VMs when their host shuts down: freeze (stop, and start when the host
+    /// is back), failover (stop, and start elsewhere), migrate (live-migrate), or conditional
+    /// (freeze for a reboot, otherwise failover; the default).
     #[arg(long, value_name = "POLICY", value_parser = parse_word::<ShutdownPolicy>)]
     shutdown: Option<ShutdownPolicy>,
-    /// Whether what left a host for its maintenance returns afterwards.
+    /// Move container VMs back to their host after its maintenance (default false).
     #[arg(long, value_name = "WANTED")]
     move_back: Option<bool>,
-    /// Migrations at once from or to one host: 1 to 32.
+    /// Concurrent migrations from or to one host, 1 to 32 (default 2).
     #[arg(long, value_name = "COUNT")]
     migrations_per_host: Option<u32>,
-    /// The same of container VMs on one datastore: 1 to 256.
+    /// Concurrent migrations of container VMs on one datastore, 1 to 256 (default 16).
     #[arg(long, value_name = "COUNT")]
     migrations_per_datastore: Option<u32>,
-    /// The same in the whole cluster: 1 to 1024.
+    /// Concurrent migrations in the cluster, 1 to 1024 (default 32).
     #[arg(long, value_name = "COUNT")]
     migrations_per_cluster: Option<u32>,
-    /// What one migration may send in a second: 1m or more, or unlimited.
+    /// Bandwidth limit of each migration in bytes per second: 1m or more, or `unlimited` (default
+    /// unlimited).
     #[arg(long, value_name = "SIZE", value_parser = parse_bandwidth)]
     migration_bandwidth: Option<Bandwidth>,
-    /// A migration that takes longer is given up: 5 to 86400.
+    /// Migration timeout in seconds, 5 to 86400 (default 300).
     #[arg(long, value_name = "SECONDS", value_parser = crate::verbs::units::parse_seconds::<u32>)]
     migration_seconds: Option<u32>,
-    /// Whether container VMs are moved to even hosts out: off, advise or automatic.
+    /// Load balancing mode: off, advise or automatic (default advise).
     #[arg(long, value_name = "MODE", value_parser = parse_word::<BalancingMode>)]
     balancing: Option<BalancingMode>,
-    /// What for: hosts alike in reservations, alike in use, or pack for few hosts.
+    /// Balancing goal: reservations (equal allocation), use (equal measured load) or pack (fewest
+    /// hosts). The default is reservations.
     #[arg(long, value_name = "GOAL", value_parser = parse_word::<BalancingGoal>)]
     balancing_goal: Option<BalancingGoal>,
-    /// 1 moves only for large gains, 5 for small ones too.
+    /// Balancing sensitivity, from 1 (migrate only for large gains) to 5 (also for small gains).
+    /// The default is 3.
     #[arg(long, value_name = "LEVEL")]
     balancing_threshold: Option<u8>,
-    /// An imbalance must last so long before anything moves for it.
+    /// Seconds that an imbalance must last before it causes a migration (default 60).
     #[arg(long, value_name = "SECONDS", value_parser = crate::verbs::units::parse_seconds::<u32>)]
     balancing_hold_seconds: Option<u32>,
-    /// How often one container VM is moved for it in an hour: 1 to 60.
+    /// Maximum balancing migrations per container VM per hour, 1 to 60 (default 2).
     #[arg(long, value_name = "COUNT")]
     balancing_moves_per_hour: Option<u32>,
     #[command(flatten)]

@@ -1,5 +1,5 @@
-//! `berth incident` and `berth host fence`: what became of hosts that fell silent, and an operator's word that one
-//! is off.
+//! `berth incident` shows the records of host failures. `berth host fence` lets an operator confirm
+//! that a host is powered off.
 
 use super::connection::Connection;
 use super::output::{self, Format};
@@ -10,39 +10,49 @@ use berth_client::view::{CasualtyView, EvidenceView, IncidentView};
 use berth_client::{ListQuery, WriteOptions};
 use berth_model::availability::Finding;
 
-/// Show what became of hosts that fell silent or lost a datastore, and of their container VMs.
+/// Show host failures and their effect on container VMs.
+///
+/// An incident is recorded when a host becomes unresponsive or loses a datastore.
 #[derive(Clone, Debug, clap::Subcommand)]
+#[command(after_help = "Examples:\n  \
+    berth incident list --open\n  \
+    berth incident show 3")]
 pub enum Verb {
-    /// List incidents, the oldest first.
+    /// List incidents, oldest first.
     List {
-        /// Only those whose host is still silent, or whose container VMs are still on their way.
+        /// List only open incidents: the host is still unresponsive, or its container VMs are still
+        /// being recovered.
         #[arg(long)]
         open: bool,
-        /// Only those of this host.
+        /// List only incidents of this host.
         #[arg(long)]
         host: Option<String>,
-        /// Only those in this cluster.
+        /// List only incidents in this cluster.
         #[arg(long)]
         cluster: Option<String>,
         #[command(flatten)]
         connection: Connection,
     },
-    /// Show one: what was found and when, and what became of each container VM.
+    /// Show an incident's timeline, evidence and affected container VMs.
     Show {
+        /// Incident number.
         number: u64,
         #[command(flatten)]
         connection: Connection,
     },
 }
 
-/// Vouch that a silent host is off, so that what it ran starts elsewhere without other proof.
+/// Confirm that an unresponsive host is off, to allow failover.
 ///
-/// If it is not off, two container VMs may write one volume and destroy what is on it.
+/// The host's container VMs are started elsewhere without further proof. If the host is still
+/// running, two container VMs may write to the same volume and corrupt it.
 #[derive(Clone, Debug, clap::Args)]
+#[command(after_help = "Examples:\n  \
+    berth host fence h2 --yes")]
 pub struct FenceArguments {
-    /// Name or id.
+    /// Name or ID of the host.
     host: String,
-    /// You have seen to it that the host is off.
+    /// Confirm that you have made sure the host is powered off.
     #[arg(long)]
     yes: bool,
     #[command(flatten)]
@@ -73,8 +83,9 @@ pub async fn fence(arguments: FenceArguments) -> Result<()> {
     let FenceArguments { host, yes, connection } = arguments;
     if !yes {
         bail!(
-            "what {host} ran would be started elsewhere on your word alone; if it still runs there, \
-             two may write one volume and destroy what is on it. Switch {host} off, then say --yes"
+            "fencing starts the container VMs of {host} elsewhere without proof that they have \
+             stopped; if they are still running, two VMs may write to one volume and corrupt it; \
+             power off {host}, then pass --yes"
         );
     }
     let answer = connection.client()?.fence_host(&host, &WriteOptions::NONE).await;
@@ -115,7 +126,7 @@ fn story(incident: &IncidentView) -> String {
     let what = match (is_cut, is_unnoticed) {
         (true, _) => "lost a datastore",
         (false, true) => "restarted and reported lost VMs",
-        (false, false) => "was called silent",
+        (false, false) => "became unresponsive",
     };
     let mut text = format!(
         "incident {number} ({}): {host} of {cluster} {what} at {}\n",
@@ -154,14 +165,14 @@ fn story(incident: &IncidentView) -> String {
 pub const EVIDENCE: [&str; 3] = ["lease on", "read by", "is"];
 
 pub fn evidence(seen: &EvidenceView) -> Vec<String> {
-    let says = seen.says.as_ref().map(|says| format!(", and says {says}")).unwrap_or_default();
+    let says = seen.says.as_ref().map(|says| format!(", and reports {says}")).unwrap_or_default();
     vec![seen.datastore.clone(), seen.witness.clone(), format!("{}{says}", seen.lease)]
 }
 
 fn remarks(casualty: &CasualtyView) -> String {
-    let fresh = casualty.fresh_delta.then(|| "its delta was replaced by an empty one".to_owned());
+    let fresh = casualty.fresh_delta.then(|| "its delta disk was recreated empty".to_owned());
     let overlap = casualty.overlapped_until_ms.map(units::time);
-    let overlap = overlap.map(|time| format!("the lost run went on until {time}"));
+    let overlap = overlap.map(|time| format!("the lost run continued until {time}"));
     let all: Vec<String> = [casualty.waits.clone(), fresh, overlap].into_iter().flatten().collect();
     all.join("; ")
 }
@@ -184,7 +195,7 @@ mod tests {
             }],
         });
         let told = "\
-incident 3 (open): h2 of main was called silent at 1970-01-01T00:00:01.000Z
+incident 3 (open): h2 of main became unresponsive at 1970-01-01T00:00:01.000Z
 
 WHEN     STEP   WHAT
 +6.10 s  found  the host is dead

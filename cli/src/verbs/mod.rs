@@ -1,4 +1,5 @@
-//! The verbs of the command line over `/v1`, a file each; and `bench`, which brings its own cell.
+//! The subcommands that call `/v1`, one file each, and their shared helpers. Also `restore` and
+//! `recover`, which work on files, and `bench` and `simulate`.
 
 pub mod ask;
 pub mod backup;

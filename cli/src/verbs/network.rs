@@ -1,4 +1,4 @@
-//! `berth network`: networks of the building that an endpoint's container VMs may join.
+//! `berth network`: manages the container networks of an endpoint.
 
 use super::connection::Connection;
 use super::refused::told;
@@ -10,21 +10,31 @@ use berth_model::network::KeptAddresses;
 use berth_model::{Subnet, Trust};
 use std::net::Ipv4Addr;
 
-/// Let container VMs have addresses of their own on networks of the building.
+/// Manage container networks.
+///
+/// A container network gives container VMs their own addresses on an external network.
 #[derive(Clone, Debug, clap::Subcommand)]
 pub enum Verb {
-    /// Make a container network, which clients then join with --network.
+    /// Create a container network.
+    ///
+    /// Docker clients attach containers to it with --network.
+    #[command(after_help = "Examples:\n  \
+        berth network set lan --endpoint default --uplink lan --subnet 10.7.0.0/24 --gateway \
+        10.7.0.1")]
     Set(Box<NetworkArguments>),
-    /// Show an endpoint's container networks.
+    /// List an endpoint's container networks.
     List {
+        /// Endpoint that owns the network.
         #[arg(long)]
         endpoint: String,
         #[command(flatten)]
         connection: Connection,
     },
-    /// Delete a container network that no container VM is on.
+    /// Delete a container network that has no container VMs.
     Delete {
+        /// Name of the network.
         name: String,
+        /// Endpoint that owns the network.
         #[arg(long)]
         endpoint: String,
         #[command(flatten)]
@@ -34,32 +44,33 @@ pub enum Verb {
 
 #[derive(Clone, Debug, clap::Args)]
 pub struct NetworkArguments {
-    /// By which clients join it.
+    /// Name of the network, as Docker clients see it.
     name: String,
+    /// Endpoint that owns the network.
     #[arg(long)]
     endpoint: String,
-    /// Which network it is, as `networks` in the configuration of its hosts names it.
+    /// Uplink name, from `networks` in the node configuration.
     #[arg(long, value_name = "NETWORK")]
     uplink: String,
-    /// Such as 10.7.0.0/24.
+    /// Subnet of the external network, such as 10.7.0.0/24.
     #[arg(long)]
     subnet: Subnet,
-    /// The building's, not ours.
+    /// Address of the external network's gateway.
     #[arg(long, value_name = "ADDRESS")]
     gateway: Ipv4Addr,
-    /// From which addresses are given, such as 10.7.0.128/25 [default: the whole subnet].
+    /// Range to allocate addresses from, such as 10.7.0.128/25 [default: the whole subnet].
     #[arg(long, value_name = "SUBNET", conflicts_with = "dhcp")]
     range: Option<Subnet>,
-    /// Addresses come from a server there.
+    /// Get addresses from a DHCP server on the external network.
     #[arg(long)]
     dhcp: bool,
-    /// A name server; may be given three times.
+    /// DNS server (up to three).
     #[arg(long, value_name = "ADDRESS")]
     dns: Vec<Ipv4Addr>,
-    /// Who may speak with whom [default: published].
+    /// Trust level, which selects the allowed connections [default: published].
     #[arg(long, value_enum)]
     trust: Option<TrustName>,
-    /// Which addresses stay those of container VMs that are down [default: drawn].
+    /// Addresses that stay reserved while a container VM is stopped [default: drawn].
     #[arg(long, value_enum, value_name = "WHICH", conflicts_with = "dhcp")]
     keep_addresses: Option<KeptName>,
     #[command(flatten)]
@@ -68,15 +79,15 @@ pub struct NetworkArguments {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 enum TrustName {
-    /// Nobody with anybody.
+    /// Allow no connections.
     Closed,
-    /// Container VMs begin with the outside, and nobody else with them.
+    /// Allow only outbound connections to the outside.
     Outbound,
-    /// Container VMs with each other, and nobody with the outside.
+    /// Allow only connections between container VMs on this network.
     Peers,
-    /// Container VMs begin with anybody, and others with their published ports.
+    /// Allow all outbound connections; allow inbound only to published ports.
     Published,
-    /// Everybody with everybody.
+    /// Allow all connections.
     Open,
 }
 
@@ -94,9 +105,9 @@ impl From<TrustName> for Trust {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 enum KeptName {
-    /// Those that were drawn; one of --ip is that of the first who starts with it.
+    /// Keep auto-assigned addresses. A static --ip goes to the first container that starts with it.
     Drawn,
-    /// Also those of --ip and --mac-address.
+    /// Also keep the addresses set with --ip and --mac-address.
     All,
 }
 
@@ -133,7 +144,7 @@ pub async fn run(verb: Verb) -> Result<()> {
             let request = asked.request();
             let answer =
                 client.set_container_network(&asked.endpoint, name, &request, &OPTIONS).await;
-            let view = told(answer).with_context(|| format!("network `{name}` was not made"))?;
+            let view = told(answer).with_context(|| format!("network `{name}` was not created"))?;
             get::print(&get::CONTAINER_NETWORKS, &view, asked.connection.output)
         }
         Verb::List { endpoint, connection } => {

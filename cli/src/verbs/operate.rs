@@ -1,4 +1,5 @@
-//! `berth maintenance`, `cluster`, `datastore`, `endpoint`, `host`: what an operator changes of the cell.
+//! `berth maintenance`, `cluster`, `datastore`, `endpoint` and `host`: the commands that administer
+//! a cell.
 
 use super::connection::Connection;
 use super::refused::told;
@@ -11,12 +12,17 @@ use berth_client::view::{
     HostPatch, PolicyRequest, QuotaPatch, QuotaView,
 };
 
-/// Take a host out of placing, or put it back. What runs there stays; `berth host drain` moves it.
+/// Stop or resume new placements on a host.
+///
+/// Container VMs on the host keep running. Use `berth host drain` to move them.
 #[derive(Clone, Debug, clap::Args)]
+#[command(after_help = "Examples:\n  \
+    berth maintenance h1\n  \
+    berth maintenance h1 --off")]
 pub struct MaintenanceArguments {
-    /// Name or id.
+    /// Name or ID of the host.
     host: String,
-    /// Put it back.
+    /// Leave maintenance mode.
     #[arg(long)]
     off: bool,
     #[command(flatten)]
@@ -25,37 +31,51 @@ pub struct MaintenanceArguments {
 
 #[derive(Clone, Debug, clap::Subcommand)]
 pub enum HostVerb {
-    /// Show how a host stands, what is left on it, and what holds that.
+    /// Show a host's status and the container VMs that remain on it.
     Status {
-        /// Name or id.
+        /// Name or ID of the host.
         host: String,
         #[command(flatten)]
         connection: Connection,
     },
-    /// Place nothing new on a host, and move what runs there to others.
+    /// Move all container VMs off a host and stop new placements on it.
+    ///
+    /// The host stays drained until `berth host undrain`.
+    #[command(after_help = "Examples:\n  \
+        berth host drain h1\n  \
+        berth host drain h1 --timeout 10m")]
     Drain(mobility::drain::Arguments),
-    /// End its drain, its shutdown or its maintenance.
+    /// Return a host to service after a drain, shutdown or maintenance.
     Undrain {
-        /// Name or id.
+        /// Name or ID of the host.
         host: String,
         #[command(flatten)]
         connection: Connection,
     },
-    /// Empty a host by its cluster's shutdown policy, so that you can switch it off.
+    /// Prepare a host to be powered off.
+    ///
+    /// Empties the host according to its cluster's shutdown policy. This does not power it off.
+    #[command(after_help = "Examples:\n  \
+        berth host shutdown h1 --policy migrate")]
     Shutdown(mobility::drain::ShutdownArguments),
-    /// The same for one that you will reboot: the policy `conditional` then keeps them for its return.
+    /// Prepare a host for a reboot.
+    ///
+    /// Works like `berth host shutdown`, except that the policy `conditional` stops the container
+    /// VMs and starts them again when the host is back. This does not reboot the host.
     Reboot(mobility::drain::ShutdownArguments),
     Fence(incident::FenceArguments),
-    /// Forget a host that is silent and holds nothing.
+    /// Delete an unresponsive host that has nothing placed on it.
     Delete {
-        /// Name or id.
+        /// Name or ID of the host.
         host: String,
         #[command(flatten)]
         connection: Connection,
     },
-    /// End a restored cell's wait for a host that is lost; `berth get cell` names those awaited.
+    /// Stop waiting for a lost host after a restore.
+    ///
+    /// `berth get cell` lists the hosts that the roll call is waiting for.
     GiveUp {
-        /// Name or id.
+        /// Name or ID of the host.
         host: String,
         #[command(flatten)]
         connection: Connection,
@@ -64,17 +84,21 @@ pub enum HostVerb {
 
 #[derive(Clone, Debug, clap::Subcommand)]
 pub enum ClusterVerb {
-    /// Make a cluster; `berth policy set` changes its policy.
+    /// Create a cluster.
+    ///
+    /// Use `berth policy set` to change its policy.
+    #[command(after_help = "Examples:\n  \
+        berth cluster create edge")]
     Create {
-        /// Unique in the cell.
+        /// Name of the cluster, unique in the cell.
         name: String,
         #[command(flatten)]
         connection: Connection,
     },
     UpgradeHosts(mobility::upgrade::Arguments),
-    /// Delete a cluster without hosts.
+    /// Delete a cluster that has no hosts.
     Delete {
-        /// Name or id.
+        /// Name or ID of the cluster.
         cluster: String,
         #[command(flatten)]
         connection: Connection,
@@ -83,20 +107,24 @@ pub enum ClusterVerb {
 
 #[derive(Clone, Debug, clap::Subcommand)]
 pub enum DatastoreVerb {
-    /// Place nothing new on a datastore, or let it have new things again. What is there goes on.
+    /// Stop or resume new placements on a datastore.
+    ///
+    /// Existing disks and volumes stay in use.
     Maintenance {
-        /// Name or id.
+        /// Name or ID of the datastore.
         datastore: String,
-        /// Put it back.
+        /// Leave maintenance mode.
         #[arg(long)]
         off: bool,
         #[command(flatten)]
         connection: Connection,
     },
     Drain(drain::Arguments),
-    /// Forget a datastore that is gone for good: no host reaches it, and nothing is on it.
+    /// Remove a datastore that is permanently gone.
+    ///
+    /// No host may reach the datastore, and nothing may be placed on it.
     Forget {
-        /// Name or id.
+        /// Name or ID of the datastore.
         datastore: String,
         #[command(flatten)]
         connection: Connection,
@@ -105,9 +133,11 @@ pub enum DatastoreVerb {
 
 #[derive(Clone, Debug, clap::Subcommand)]
 pub enum EndpointVerb {
-    /// Make an endpoint.
+    /// Create an endpoint.
+    #[command(after_help = "Examples:\n  \
+        berth endpoint create team --max-cpus 16 --max-memory 32g")]
     Create {
-        /// Unique in the cell.
+        /// Name of the endpoint, unique in the cell.
         name: String,
         #[command(flatten)]
         defaults: Defaults,
@@ -116,61 +146,67 @@ pub enum EndpointVerb {
         #[command(flatten)]
         connection: Connection,
     },
-    /// Change what the flags name; the rest stays.
+    /// Change the given settings and keep the others.
+    #[command(after_help = "Examples:\n  \
+        berth endpoint set team --default-memory 1g --max-containers 100")]
     Set {
-        /// Name or id.
+        /// Name or ID of the endpoint.
         endpoint: String,
         #[command(flatten)]
         defaults: Defaults,
         #[command(flatten)]
         quota: Quota,
-        /// Take every limit away first.
+        /// Remove all quota limits, except those set by other flags.
         #[arg(long)]
         unlimited: bool,
         #[command(flatten)]
         connection: Connection,
     },
-    /// Delete an endpoint that owns nothing.
+    /// Delete an endpoint that owns no objects.
     Delete {
-        /// Name or id.
+        /// Name or ID of the endpoint.
         endpoint: String,
         #[command(flatten)]
         connection: Connection,
     },
 }
 
-/// What its container VMs get.
+/// Defaults for an endpoint's container VMs.
 #[derive(Clone, Copy, Debug, clap::Args)]
 pub struct Defaults {
-    /// CPUs of a container VM that does not say.
+    /// Default number of CPUs of a container VM, such as 2 or 0.5.
     #[arg(long, value_name = "CPUS", value_parser = parse_cpus)]
     default_cpus: Option<u64>,
-    /// The same for its memory limit.
+    /// Default memory limit of a container VM, such as 512m.
     #[arg(long, value_name = "MEMORY", value_parser = parse_bytes)]
     default_memory: Option<u64>,
-    /// The same for its own disk.
+    /// Default delta disk size of a container VM, such as 8g.
     #[arg(long, value_name = "DISK", value_parser = parse_bytes)]
     default_disk: Option<u64>,
-    /// Whether each container VM that is made from now on gets a machine that boots by itself: slower to
-    /// start, and it shares nothing with others.
+    /// Cold-boot new container VMs instead of starting them from a template. They start more
+    /// slowly, and share nothing with other VMs.
     #[arg(long, value_name = "WANTED")]
     cold_boot: Option<bool>,
-    /// Whether `docker inspect` and `docker ps` add the labels berth.host, berth.cluster and berth.datastore.
-    /// Turn them off for tools that compare labels, such as Ansible with strict comparisons.
+    /// Show the labels berth.host, berth.cluster and berth.datastore in `docker inspect` and
+    /// `docker ps`. Turn this off for tools that compare labels, such as Ansible with strict
+    /// comparisons.
     #[arg(long, value_name = "SHOWN")]
     placement_labels: Option<bool>,
 }
 
-/// The most that an endpoint may hold.
+/// Resource limits of an endpoint.
 #[derive(Clone, Copy, Debug, clap::Args)]
 pub struct Quota {
+    /// Quota for CPUs, such as 16.
     #[arg(long, value_name = "CPUS", value_parser = parse_cpus)]
     max_cpus: Option<u64>,
+    /// Quota for memory, such as 32g.
     #[arg(long, value_name = "MEMORY", value_parser = parse_bytes)]
     max_memory: Option<u64>,
+    /// Quota for disk space, such as 500g.
     #[arg(long, value_name = "DISK", value_parser = parse_bytes)]
     max_disk: Option<u64>,
-    /// Container VMs, stopped ones too, and reservations.
+    /// Quota for the number of container VMs (including stopped ones) and reservations.
     #[arg(long, value_name = "COUNT")]
     max_containers: Option<u32>,
 }
@@ -223,7 +259,7 @@ pub async fn host(verb: HostVerb) -> Result<()> {
         }
         HostVerb::GiveUp { host, connection } => {
             let answer = connection.client()?.give_up_host(&host, &OPTIONS).await;
-            let view = told(answer).with_context(|| format!("`{host}` was not given up"))?;
+            let view = told(answer).with_context(|| format!("cannot give up on `{host}`"))?;
             get::print(&get::HOSTS, &view, connection.output)
         }
     }

@@ -1,5 +1,5 @@
-//! What commands print: tables for people, JSON and YAML for programs. A pipe that was closed early, as by
-//! `head`, is no error. Control characters are escaped, because names and labels come from other users.
+//! Command output: tables, JSON and YAML. A pipe that closes early, as with `head`, is not an
+//! error. Control characters are escaped, because names and labels come from other users.
 
 use anyhow::{Context, Result};
 use berth_model::notation::{escape_line, escape_lines};
@@ -36,10 +36,10 @@ pub fn structured(format: Format, value: &impl serde::Serialize) -> Result<()> {
 /// What [`structured`] prints.
 pub fn written(format: Format, value: &impl serde::Serialize) -> Result<String> {
     match format {
-        Format::Yaml => serde_yaml_ng::to_string(value).context("cannot write the answer as YAML"),
+        Format::Yaml => serde_yaml_ng::to_string(value).context("cannot format the output as YAML"),
         Format::Json | Format::Table => {
             let json = serde_json::to_string_pretty(value);
-            Ok(json.context("cannot write the answer as JSON")? + "\n")
+            Ok(json.context("cannot format the output as JSON")? + "\n")
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Lists come in pages; commands show them whole.
+//! Fetches all pages of a list.
 
 use berth_client::view::ListView;
 use berth_client::{ClientError, ListQuery};

@@ -1,4 +1,4 @@
-//! `berth place`, `release`, `extend`: places decided, and places held.
+//! `berth place`, `release` and `extend`: placement decisions and reservations.
 
 use super::connection::Connection;
 use super::demand::{DemandArguments, parse_label};
@@ -13,65 +13,70 @@ use berth_client::view::{
 };
 use berth_model::IdempotencyKey;
 
-/// Decide where something would go, and with --reserve hold the place. Ends non-zero if anything
-/// has no place.
+/// Compute a placement, and optionally reserve it.
+///
+/// Nothing is reserved without --reserve. The exit status is non-zero if any request cannot be
+/// placed.
 #[derive(Clone, Debug, clap::Args)]
+#[command(after_help = "Examples:\n  \
+    berth place --cpus 2 --memory 4g\n  \
+    berth place --memory 1g --count 3 --gang --reserve --hold 10m")]
 pub struct Arguments {
     #[command(flatten)]
     demand: DemandArguments,
-    /// How many of this shape.
+    /// Number of identical requests, 1 to 4096.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=4096))]
     count: u32,
-    /// All of them, or none.
+    /// Place all requests or none (gang scheduling).
     #[arg(long)]
     gang: bool,
-    /// A disk beside its own: name=size or name=size@datastore; may be given several times.
+    /// Additional disk, as name=size or name=size@datastore (repeatable).
     #[arg(long = "volume", value_name = "NAME=SIZE", value_parser = parse_disk)]
     disks: Vec<DiskRequest>,
-    /// A network that the host must reach; may be given several times.
+    /// Network that the host must reach (repeatable).
     #[arg(long = "network", value_name = "NAME")]
     networks: Vec<String>,
-    /// What rules select by: name=value; may be given several times.
+    /// Label for placement rules to match, as name=value (repeatable).
     #[arg(long, short, value_parser = parse_label)]
     label: Vec<(String, String)>,
-    /// Whose it is to be [default: system].
+    /// Endpoint that owns the placement [default: system].
     #[arg(long)]
     endpoint: Option<String>,
-    /// Hold the places.
+    /// Reserve the capacity.
     #[arg(long)]
     reserve: bool,
-    /// How long they are held: 30s, 10m, 2h, 1d [default: until they are released].
+    /// Duration of the reservation, such as 30s, 10m, 2h or 1d [default: until released].
     #[arg(long, value_name = "TIME", value_parser = parse_positive_seconds, requires = "reserve")]
     hold: Option<u64>,
-    /// Wait so long for room: 30s, 5m.
+    /// Time to wait for free capacity, such as 30s or 5m.
     #[arg(long, value_name = "TIME", value_parser = parse_positive_seconds)]
     wait: Option<u64>,
-    /// Tell the reasons of so many hosts.
+    /// Maximum number of hosts to show rejection reasons for.
     #[arg(long, value_name = "HOSTS", default_value_t = 16)]
     explain: u32,
-    /// Two requests with the same key hold the same places.
+    /// Key that makes retries safe: requests with the same key return the same reservations.
     #[arg(long, value_name = "KEY")]
     idempotency_key: Option<IdempotencyKey>,
     #[command(flatten)]
     connection: Connection,
 }
 
-/// Give held places up.
+/// Release reservations.
 #[derive(Clone, Debug, clap::Args)]
 pub struct ReleaseArguments {
-    /// Ids of reservations.
+    /// IDs of the reservations.
     #[arg(required = true)]
     reservations: Vec<String>,
     #[command(flatten)]
     connection: Connection,
 }
 
-/// Hold a place longer, or until it is released.
+/// Extend a reservation.
 #[derive(Clone, Debug, clap::Args)]
 pub struct ExtendArguments {
-    /// Id of the reservation.
+    /// ID of the reservation.
     reservation: String,
-    /// How long from now: 10m, 2h [default: until it is released].
+    /// New duration from now, such as 10m or 2h [default: until released].
     #[arg(long, value_name = "TIME", value_parser = parse_positive_seconds)]
     hold: Option<u64>,
     #[command(flatten)]
@@ -120,7 +125,7 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     };
     let answer = told(connection.client()?.place(&request, &options).await)?;
     show(&answer, connection.output)?;
-    ensure!(answer.refused == 0, "{} of {count} have no place, as said above", answer.refused);
+    ensure!(answer.refused == 0, "{} of {count} cannot be placed", answer.refused);
     Ok(())
 }
 
@@ -177,7 +182,7 @@ pub async fn extend(arguments: ExtendArguments) -> Result<()> {
     let request = ExtendRequest { hold_seconds: arguments.hold };
     let answer = client.extend(&arguments.reservation, &request, &WriteOptions::default()).await;
     let view =
-        told(answer).with_context(|| format!("{} is not held longer", arguments.reservation))?;
+        told(answer).with_context(|| format!("{} was not extended", arguments.reservation))?;
     get::print(&get::PLACEMENTS, &view, arguments.connection.output)
 }
 

@@ -1,7 +1,7 @@
-//! `berth policy set`: what a cluster's operator decides.
+//! `berth policy set`: changes a cluster's placement policy.
 //!
-//! What no flag names stays as it is. The policy is written on the condition that nobody changed
-//! it since it was read.
+//! Settings without a flag are kept. The write is conditional: it fails if the policy has changed
+//! since it was read.
 
 use super::connection::Connection;
 use super::get;
@@ -12,62 +12,74 @@ use berth_client::WriteOptions;
 use berth_client::view::{AdmissionView, PolicyRequest, PolicyView, PortHosts};
 use berth_model::Strategy;
 
-/// Change a cluster's policy; `berth get policies` shows it.
+/// Change a cluster's placement policy.
+///
+/// `berth get policies` shows the current policies.
 #[derive(Clone, Debug, clap::Subcommand)]
 pub enum Verb {
-    /// Set what the flags name; the rest stays.
+    /// Change the given settings and keep the others.
+    ///
+    /// --tolerate, --keep, --failover-hosts and --slot-cpus each select a method of admission
+    /// control, and exclude each other.
+    #[command(after_help = "Examples:\n  \
+        berth policy set default --strategy pack --cpu-overcommit 8\n  \
+        berth policy set default --tolerate 1")]
     Set(Box<Set>),
 }
 
 #[derive(Clone, Debug, clap::Args)]
 pub struct Set {
-    /// Name or id.
+    /// Name or ID of the cluster.
     cluster: String,
-    /// Which of the hosts that would do is taken.
+    /// Placement strategy, which chooses among the hosts that fit.
     #[arg(long, value_enum)]
     strategy: Option<StrategyName>,
-    /// CPU that may be charged over CPU that is there: 1 to 16, such as 4 or 2.5.
+    /// CPU overcommit ratio, 1 to 16, such as 4 or 2.5.
     #[arg(long, value_name = "RATIO", value_parser = parse_cpus)]
     cpu_overcommit: Option<u64>,
-    /// The same for memory: 1 to 4.
+    /// Memory overcommit ratio, 1 to 4.
     #[arg(long, value_name = "RATIO", value_parser = parse_cpus)]
     memory_overcommit: Option<u64>,
-    /// The same for disk: 1 to 20.
+    /// Disk overcommit ratio, 1 to 20.
     #[arg(long, value_name = "RATIO", value_parser = parse_cpus)]
     disk_overcommit: Option<u64>,
-    /// Share of each host's cpu that nothing is charged on, in thousandths: 0 to 900.
+    /// Share of each host's CPU that is never allocated, in thousandths, 0 to 900.
     #[arg(long, value_name = "PERMILLE")]
     cpu_reserve: Option<u32>,
+    /// Share of each host's memory that is never allocated, in thousandths, 0 to 900.
     #[arg(long, value_name = "PERMILLE")]
     memory_reserve: Option<u32>,
-    /// Of each datastore.
+    /// Share of each datastore that is never allocated, in thousandths, 0 to 900.
     #[arg(long, value_name = "PERMILLE")]
     disk_reserve: Option<u32>,
-    /// Keep what the loss of any so many hosts would need, 1 or 2; 0 keeps nothing.
+    /// Keep failover capacity for this many host failures, 1 or 2. 0 disables admission control.
     #[arg(long, value_name = "HOSTS", group = "admission")]
     tolerate: Option<u8>,
-    /// Keep these shares of cpu and memory, in thousandths: 250,250.
+    /// Keep these shares of the cluster's CPU and memory as failover capacity, in thousandths, such
+    /// as 250,250.
     #[arg(long, value_name = "CPU,MEMORY", value_parser = parse_shares, group = "admission")]
     keep: Option<(u32, u32)>,
-    /// Keep these hosts empty until another is lost.
+    /// Keep these hosts empty until another host fails (comma-separated).
     #[arg(long, value_name = "HOST", value_delimiter = ',', group = "admission")]
     failover_hosts: Vec<String>,
-    /// Keep the slots of the largest hosts; with --slot-memory and --slot-failures.
+    /// CPUs per slot. Keeps the slots of the largest hosts as failover capacity.
     #[arg(long, value_name = "CPUS", value_parser = parse_cpus, group = "admission",
           requires = "slot_memory")]
     slot_cpus: Option<u64>,
+    /// Memory per slot, such as 1g.
     #[arg(long, value_name = "MEMORY", value_parser = parse_bytes, requires = "slot_cpus")]
     slot_memory: Option<u64>,
-    /// How many of the largest hosts, 1 to 4 [default: 1].
+    /// Number of largest hosts whose slots are kept, 1 to 4 [default: 1].
     #[arg(long, value_name = "HOSTS", requires = "slot_cpus")]
     slot_failures: Option<u8>,
-    /// Whether a request may displace what has a lower priority.
+    /// Allow requests to preempt placements of lower priority.
     #[arg(long, value_name = "ALLOWED")]
     preemption: Option<bool>,
-    /// The guests' CPU: auto (the best level that all hosts have), x86-64-v2, x86-64-v3, x86-64-v4, or one of QEMU's CPU models. Flags may follow, as in auto,+ssbd.
+    /// CPU model of the guests: auto (the highest level that all hosts support), x86-64-v2,
+    /// x86-64-v3, x86-64-v4, or a QEMU CPU model. CPU flags may follow, as in auto,+ssbd.
     #[arg(long, value_name = "MODEL")]
     cpu_model: Option<String>,
-    /// Which hosts serve published ports.
+    /// Hosts that serve published ports.
     #[arg(long, value_enum, value_name = "HOSTS")]
     published_ports: Option<PortHostsName>,
     #[command(flatten)]
@@ -76,11 +88,11 @@ pub struct Set {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 enum StrategyName {
-    /// The fullest, so that whole hosts stay free.
+    /// Choose the fullest host, to keep other hosts free.
     Pack,
-    /// The one with the fewest container VMs.
+    /// Choose the host with the fewest container VMs.
     Spread,
-    /// The one whose cpu and memory stay nearest to each other in use.
+    /// Choose the host whose CPU and memory utilisation stay closest to each other.
     Balance,
 }
 
@@ -96,9 +108,9 @@ impl From<StrategyName> for Strategy {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 enum PortHostsName {
-    /// Each host of the cluster.
+    /// Every host in the cluster.
     EveryHost,
-    /// That of the container VM alone.
+    /// Only the host that runs the container VM.
     WhereItRuns,
 }
 

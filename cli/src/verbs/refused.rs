@@ -1,4 +1,4 @@
-//! Refusals of a write, with all that the API tells of them.
+//! Adds each host's rejection reason to the error of a rejected write.
 
 use anyhow::{Result, anyhow};
 use berth_client::ClientError;

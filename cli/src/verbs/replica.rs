@@ -1,5 +1,5 @@
-//! `berth replica`: the schedulers that hold the cell's state. docs/replicas.md is for whoever needs
-//! this at night.
+//! `berth replica`: lists and changes the scheduler replicas of a cell. docs/replicas.md describes
+//! the procedures.
 
 use super::connection::Connection;
 use super::output::{self, Format};
@@ -14,54 +14,68 @@ const WORD_SECONDS: u64 = 10;
 
 #[derive(Clone, Debug, clap::Subcommand)]
 pub enum Verb {
-    /// Who is in the cell, who leads, who runs, who is behind.
+    /// List the replicas with their role, status and lag.
     List {
         #[command(flatten)]
         connection: Connection,
     },
-    /// Let a scheduler in that was started with an empty disk and without raft.peers.
+    /// Add a replica.
+    ///
+    /// First start the new scheduler with an empty data directory and without raft.peers.
+    #[command(after_help = "Examples:\n  \
+        berth replica add 4 192.0.2.4:7121")]
     Add {
         #[command(flatten)]
         new: New,
         #[command(flatten)]
         how: How,
     },
-    /// Take a replica out; its number is never used again.
+    /// Remove a replica.
+    ///
+    /// Its number cannot be reused.
     Remove {
+        /// Number of the replica to remove.
         replica: u64,
         #[command(flatten)]
         how: How,
     },
-    /// Put a new scheduler, started as for `add`, in the place of a replica, dead or alive.
+    /// Replace a running or failed replica with a new one.
+    ///
+    /// First start the new scheduler as for `berth replica add`.
+    #[command(after_help = "Examples:\n  \
+        berth replica replace 2 4 192.0.2.4:7121")]
     Replace {
-        /// The one that goes.
+        /// Number of the replica to replace.
         old: u64,
         #[command(flatten)]
         new: New,
         #[command(flatten)]
         how: How,
     },
-    /// Hand the leadership to a replica.
+    /// Transfer leadership to a replica.
     Transfer {
+        /// Number of the new leader.
         replica: u64,
         #[command(flatten)]
         how: How,
     },
 }
 
+/// The number and address of a replica that joins the group.
 #[derive(Clone, Copy, Debug, clap::Args)]
 pub struct New {
-    /// Number of the new one, as its configuration and its certificate have it.
+    /// Number of the new replica, as in its configuration and certificate.
     #[arg(value_name = "NEW")]
     id: u64,
-    /// Its raft.listen, as the others reach it.
+    /// HOST:PORT at which other replicas reach its raft.listen.
     #[arg(value_parser = crate::config::names::address)]
     address: SocketAddr,
 }
 
+/// Arguments common to all membership changes.
 #[derive(Clone, Debug, clap::Args)]
 pub struct How {
-    /// Answer once it has begun; it goes on by itself.
+    /// Do not wait until the change is complete.
     #[arg(long)]
     no_wait: bool,
     #[command(flatten)]
@@ -78,7 +92,7 @@ pub async fn run(verb: Verb) -> Result<()> {
     match verb {
         Verb::List { connection } => {
             let replicas = connection.client()?.replicas().await;
-            print(&replicas.context("the replicas are not known")?, connection.output)
+            print(&replicas.context("cannot list the replicas")?, connection.output)
         }
         Verb::Add { new, how } => {
             let request = new.request();
@@ -109,7 +123,7 @@ pub async fn run(verb: Verb) -> Result<()> {
                 client.transfer_leadership(replica, options).await
             };
             let done = |replicas: &ReplicasView| replicas.leader == Some(replica);
-            change(&how, &format!("replica {replica} does not lead"), ask, done).await
+            change(&how, &format!("replica {replica} did not become leader"), ask, done).await
         }
     }
 }
@@ -149,13 +163,13 @@ fn waited_for(replicas: &ReplicasView) -> String {
     let learner = replicas.items.iter().find(|member| member.role == MemberRole::Learner);
     match learner {
         Some(MemberView { id, address, running: Some(false), .. }) => format!(
-            "replica {id} cannot be reached at {address}: is it started, and is the address right? \
-             `berth replica remove {id}` gives it up"
+            "replica {id} is unreachable at {address}; check that it is running at that address, \
+             or cancel with `berth replica remove {id}`"
         ),
         Some(MemberView { id, behind: Some(behind), .. }) => {
-            format!("replica {id} catches up: {behind} entries to go")
+            format!("replica {id} is catching up: {behind} entries behind")
         }
-        Some(_) | None => "the replicas have not agreed yet".to_owned(),
+        Some(_) | None => "waiting for the replicas to agree".to_owned(),
     }
 }
 
@@ -212,7 +226,7 @@ mod tests {
     fn whoever_waits_is_told_for_what() {
         let leader = member(1, MemberRole::Leader);
         let behind = waited_for(&replicas(vec![leader.clone(), member(4, MemberRole::Learner)]));
-        assert_eq!(behind, "replica 4 catches up: 7 entries to go");
+        assert_eq!(behind, "replica 4 is catching up: 7 entries behind");
         let lost = MemberView { running: Some(false), ..member(4, MemberRole::Learner) };
         let lost = waited_for(&replicas(vec![leader, lost]));
         assert!(lost.contains("192.0.2.4:7121") && lost.contains("berth replica remove 4"));

@@ -1,5 +1,6 @@
-//! `berth restore` and `berth recover`: a cell out of a backup, or out of what one replica has
-//! left. Both work on files while no scheduler runs; docs/backup.md says when to use which.
+//! `berth restore` rebuilds a cell from a backup. `berth recover` rebuilds it from one surviving
+//! replica. Both work on files while no scheduler is running. docs/backup.md explains when to use
+//! each.
 
 use super::{backup, output};
 use crate::clock;
@@ -8,37 +9,42 @@ use berth_scheduler::backup::restore::{self, Begun};
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-/// Make the first replica of a cell that goes on from a backup.
+/// Restore a cell's first replica from a backup.
 ///
-/// The cell keeps its id, so that its certificates stand. Its first leader starts, stops and
-/// deletes nothing until every host has said what runs there: see `berth get cell`.
+/// The cell keeps its ID, so its certificates stay valid. The first leader does not start, stop or
+/// delete anything until every host has reported its VMs (the roll call). `berth get cell` shows
+/// the progress.
 #[derive(Clone, Debug, clap::Args)]
+#[command(after_help = "Examples:\n  \
+    berth restore cell.backup --data /var/lib/berth/scheduler --address 192.0.2.1:7121")]
 pub struct RestoreArguments {
-    /// As `berth backup` wrote it.
+    /// Backup file written by `berth backup`.
     file: PathBuf,
-    /// The `data` directory of the scheduler that is to be the first; it must be empty.
+    /// The `data` directory of the first scheduler, which must be empty.
     #[arg(long, value_name = "DIRECTORY")]
     data: PathBuf,
-    /// That scheduler's number.
+    /// Replica number of that scheduler.
     #[arg(long, value_name = "NUMBER", default_value = "1")]
     replica: u64,
-    /// Where other schedulers will reach it: `raft.listen` of its configuration, or the address in
-    /// front of that.
+    /// Address at which other schedulers will reach it: its `raft.listen`, or an address that
+    /// forwards to it.
     #[arg(long, value_name = "ADDRESS:PORT", value_parser = crate::config::names::address)]
     address: SocketAddr,
 }
 
-/// Let one replica go on alone when the others are lost FOR GOOD.
+/// Force one replica to continue after a permanent loss of quorum.
 ///
-/// DANGER. What was acknowledged and had not reached this replica is lost, and if the others still
-/// run, there are two cells. With a majority of replicas left, replace the lost ones instead.
-/// Stop this replica's scheduler first, and copy its directory away.
+/// DANGER: acknowledged writes that had not reached this replica are lost. If the other replicas
+/// are still running, the cell splits in two. If a majority of replicas survives, use `berth
+/// replica replace` instead.
+///
+/// Stop this replica's scheduler and copy its data directory first.
 #[derive(Clone, Debug, clap::Args)]
 pub struct RecoverArguments {
-    /// The `data` directory of the replica that is left.
+    /// The `data` directory of the surviving replica.
     #[arg(long, value_name = "DIRECTORY")]
     data: PathBuf,
-    /// Say that you have read the above.
+    /// Confirm that you accept the loss of writes.
     #[arg(long)]
     i_know_that_writes_may_be_lost: bool,
 }
@@ -58,16 +64,16 @@ pub fn recover(arguments: RecoverArguments) -> Result<()> {
     let RecoverArguments { data, i_know_that_writes_may_be_lost: known } = arguments;
     if !known {
         bail!(
-            "nothing was done: writes that had not reached this replica will be lost, and a group \
-             that still has its majority must not be recovered; read docs/backup.md, then say \
-             --i-know-that-writes-may-be-lost"
+            "nothing was changed: recovery loses the writes that had not reached this replica, and \
+             must not be used while a majority of replicas survives; read docs/backup.md, then \
+             pass --i-know-that-writes-may-be-lost"
         );
     }
     let begun = restore::recover(&data, clock::wall())
         .with_context(|| format!("the replica in {} was not recovered", data.display()))?;
     if begun.unconfirmed > 0 {
         output::line(&format!(
-            "{} entries that the lost replicas may not have confirmed count from now on",
+            "{} entries that the lost replicas may not have confirmed are treated as committed",
             begun.unconfirmed
         ))?;
     }
@@ -77,10 +83,10 @@ pub fn recover(arguments: RecoverArguments) -> Result<()> {
 fn tell(begun: &Begun) -> Result<()> {
     let Begun { cell, incarnation, replica, container_vms, hosts, .. } = begun;
     output::line(&format!(
-        "replica {replica} is the only one of {cell}, incarnation {}: {container_vms} container \
-         VMs on {hosts} hosts\n\
-         start its scheduler; `berth get cell` says which hosts have yet to answer, `berth host \
-         give-up` ends the wait for a lost one, and `berth replica add` brings others in, under new numbers",
+        "replica {replica} is the only replica of {cell}, incarnation {}: {container_vms} \
+         container VMs on {hosts} hosts\nstart its scheduler; `berth get cell` lists the hosts \
+         that have yet to report, `berth host give-up` skips a lost host, and `berth replica add` \
+         adds replicas under new numbers",
         incarnation.0
     ))
 }

@@ -1,5 +1,5 @@
-//! `berth ca revoke` and `berth ca revoked`: certificates that the cell refuses before their time is
-//! over.
+//! `berth ca revoke` and `berth ca revoked`: revoke certificates before they expire, and list the
+//! revocations.
 
 use super::connection::Connection;
 use super::output::{self, Format};
@@ -13,22 +13,26 @@ use std::path::{Path, PathBuf};
 
 #[derive(Clone, Debug, clap::Subcommand)]
 pub enum Verb {
-    /// Have the cell refuse the certificates that a holder was given until now. What is issued later is
-    /// good.
+    /// Revoke all certificates issued to a subject so far.
+    ///
+    /// Certificates issued later are valid.
+    #[command(after_help = "Examples:\n  \
+        berth ca revoke --role client --id alice")]
     Revoke {
+        /// Role of the certificate subject.
         #[arg(long, value_enum)]
         role: RoleName,
-        /// As it was issued for.
+        /// ID of the certificate subject, as given to `berth ca issue`.
         #[arg(long)]
         id: String,
-        /// A certificate of the same holder that stays good, and so do newer ones: revoke the old ones
-        /// once their holder uses it.
+        /// Keep this certificate of the subject and newer ones, and revoke only older ones. Use
+        /// this after the subject has switched to it.
         #[arg(long, value_name = "FILE")]
         keep: Option<PathBuf>,
         #[command(flatten)]
         connection: Connection,
     },
-    /// Show whose certificates are revoked.
+    /// List the revocations.
     Revoked {
         #[command(flatten)]
         connection: Connection,
@@ -44,7 +48,7 @@ pub async fn run(verb: Verb) -> Result<()> {
                 .context("nothing was revoked")?;
             match connection.output {
                 Format::Table => output::line(&format!(
-                    "certificates of {} that were issued until {} are refused",
+                    "revoked the certificates of {} issued up to {}",
                     name(&revoked),
                     units::time(revoked.issued_until_ms)
                 )),
@@ -69,10 +73,10 @@ fn before(file: &Path, role: RoleName, id: &str) -> Result<u64> {
     let Peer { identity, issued_at_ms } = read_peer(file).context("nothing was revoked")?;
     let holder = Identity::new(identity.cell.as_str(), role.role(), id);
     if identity != holder {
-        bail!("nothing was revoked: {} is of {identity}, and not of {holder}", file.display());
+        bail!("nothing was revoked: {} belongs to {identity}, not to {holder}", file.display());
     }
     issued_at_ms.checked_sub(1).with_context(|| {
-        format!("nothing was revoked: {} does not say when it was issued", file.display())
+        format!("nothing was revoked: {} has no issue time", file.display())
     })
 }
 

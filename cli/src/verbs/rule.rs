@@ -1,4 +1,5 @@
-//! `berth rule`: what keeps container VMs together, apart, spread out, on or off something.
+//! `berth rule`: placement rules for affinity, anti-affinity, spreading, and host or datastore
+//! selection.
 
 use super::connection::Connection;
 use super::refused::told;
@@ -7,12 +8,18 @@ use anyhow::{Context, Result};
 use berth_client::WriteOptions;
 use berth_client::view::{RuleKindView, RulePut, RuleRequest};
 
-/// Change placement rules; `berth get rules` shows them.
+/// Manage placement rules (affinity and anti-affinity).
+///
+/// `berth get rules` lists the rules.
 #[derive(Clone, Debug, clap::Subcommand)]
 pub enum Verb {
-    /// Make a rule: `berth rule create web-apart --select app=web apart host`.
+    /// Create a placement rule.
+    #[command(after_help = "Examples:\n  \
+        berth rule create web-apart --select app=web apart host\n  \
+        berth rule create db-racks --select app=db --weight 100 spread domain:rack\n  \
+        berth rule create on-ssd --select app=db datastores --class ssd")]
     Create(Create),
-    /// Put other terms in place of a rule's.
+    /// Replace the definition of a rule.
     Replace(Replace),
     /// Delete a rule.
     Delete(Delete),
@@ -20,12 +27,12 @@ pub enum Verb {
 
 #[derive(Clone, Debug, clap::Args)]
 pub struct Create {
-    /// Unique in its endpoint.
+    /// Name of the rule, unique in its endpoint.
     name: String,
-    /// Whose container VMs it speaks of [default: everyone's].
+    /// Endpoint whose container VMs the rule applies to [default: all endpoints].
     #[arg(long)]
     endpoint: Option<String>,
-    /// Label of the rule itself: name=value; may be given several times.
+    /// Label of the rule itself, as name=value (repeatable).
     #[arg(long, short, value_parser = demand::parse_label)]
     label: Vec<(String, String)>,
     #[command(flatten)]
@@ -38,7 +45,7 @@ pub struct Create {
 
 #[derive(Clone, Debug, clap::Args)]
 pub struct Replace {
-    /// Name or id.
+    /// Name or ID of the rule.
     rule: String,
     #[command(flatten)]
     terms: Terms,
@@ -50,7 +57,7 @@ pub struct Replace {
 
 #[derive(Clone, Debug, clap::Args)]
 pub struct Delete {
-    /// Name or id.
+    /// Name or ID of the rule.
     rule: String,
     #[command(flatten)]
     connection: Connection,
@@ -58,14 +65,15 @@ pub struct Delete {
 
 #[derive(Clone, Debug, clap::Args)]
 struct Terms {
-    /// Which container VMs, by label: app=web, app=web,api, app!=web, app, !app, or as in kubectl. All must hold;
-    /// may be given several times [default: all].
+    /// Label selector for container VMs: app=web, app=web,api, app!=web, app, !app, or kubectl
+    /// syntax. If repeated, all selectors must match [default: all container VMs].
     #[arg(long, short, value_name = "TERM", value_parser = selector::parse)]
     select: Vec<selector::Terms>,
-    /// Within each set of those that have one value of this label.
+    /// Apply the rule separately to each group of container VMs with the same value of this label.
     #[arg(long, value_name = "LABEL")]
     each: Option<String>,
-    /// Preferred, at this cost of a break, 1 to 1000 [default: required].
+    /// Make the rule a preference, with this cost per violation, 1 to 1000 [default: the rule is
+    /// required].
     #[arg(long)]
     weight: Option<u16>,
 }
@@ -73,52 +81,75 @@ struct Terms {
 /// SCOPE is host, cluster, datastore, or a level of fault domains such as domain:rack.
 #[derive(Clone, Debug, clap::Subcommand)]
 enum Kind {
-    /// All in one.
-    Together { scope: String },
-    /// No two in one.
-    Apart {
+    /// Place all selected VMs in the same SCOPE (affinity).
+    Together {
+        /// host, cluster, datastore, or a fault domain level such as domain:rack.
         scope: String,
-        /// Those that share the value of this label may.
+    },
+    /// Place no two selected VMs in the same SCOPE (anti-affinity).
+    Apart {
+        /// host, cluster, datastore, or a fault domain level such as domain:rack.
+        scope: String,
+        /// Allow VMs with the same value of this label to share a SCOPE.
         #[arg(long, value_name = "LABEL")]
         unless_same: Option<String>,
     },
-    /// At most COUNT in one.
-    AtMost { scope: String, count: u32 },
-    /// The fullest holds at most MAX_SKEW more than the emptiest.
-    Spread {
+    /// Place at most COUNT selected VMs in the same SCOPE.
+    AtMost {
+        /// host, cluster, datastore, or a fault domain level such as domain:rack.
         scope: String,
+        /// Maximum number of selected VMs in one SCOPE.
+        count: u32,
+    },
+    /// Spread the selected VMs evenly over SCOPE.
+    Spread {
+        /// host, cluster, datastore, or a fault domain level such as domain:rack.
+        scope: String,
+        /// Maximum difference in VM count between the fullest and the emptiest SCOPE.
         #[arg(default_value_t = 1)]
         max_skew: u32,
     },
-    /// Where one of those is placed.
+    /// Place the selected VMs in a SCOPE that has a VM matching --with.
     Near {
+        /// host, cluster, datastore, or a fault domain level such as domain:rack.
         scope: String,
+        /// Label selector for the VMs to be near (repeatable).
         #[arg(long, value_name = "TERM", required = true, value_parser = selector::parse)]
         with: Vec<selector::Terms>,
     },
-    /// Where none of those is placed.
+    /// Keep the selected VMs out of any SCOPE with a VM matching --from.
     Away {
+        /// host, cluster, datastore, or a fault domain level such as domain:rack.
         scope: String,
+        /// Label selector for the VMs to avoid (repeatable).
         #[arg(long, value_name = "TERM", required = true, value_parser = selector::parse)]
         from: Vec<selector::Terms>,
     },
-    /// Only on these hosts, or with --not only on others.
+    /// Place the selected VMs only on matching hosts.
     Hosts {
+        /// Host names.
         names: Vec<String>,
+        /// Match hosts in this cluster (repeatable).
         #[arg(long)]
         cluster: Vec<String>,
+        /// Match hosts by label selector (repeatable).
         #[arg(long, value_name = "TERM", value_parser = selector::parse)]
         label: Vec<selector::Terms>,
+        /// Use only hosts that do not match.
         #[arg(long)]
         not: bool,
     },
-    /// Disks only on these datastores, or with --not only on others.
+    /// Place the disks of the selected VMs only on matching datastores.
     Datastores {
+        /// Datastore names.
         names: Vec<String>,
+        /// Match datastores of this class.
         #[arg(long)]
         class: Option<String>,
+        /// Match datastores by label selector (repeatable).
         #[arg(long, value_name = "TERM", value_parser = selector::parse)]
         label: Vec<selector::Terms>,
+        /// Use only datastores that do not match.
         #[arg(long)]
         not: bool,
     },

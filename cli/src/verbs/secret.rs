@@ -1,4 +1,4 @@
-//! Secrets from flags, the environment and files. None is shown again: not in `Debug`, not in an error.
+//! Secrets from flags, the environment and files. They never appear in `Debug` output or errors.
 
 use anyhow::{Context, Result, ensure};
 use berth_model::Credential;
@@ -45,14 +45,14 @@ impl FromStr for Secret {
 pub fn read(path: &Path) -> Result<Credential> {
     let shown = path.display();
     let mut file = File::open(path).with_context(|| format!("cannot open {shown}"))?;
-    let mode = file.metadata().with_context(|| format!("cannot look at {shown}"))?.mode();
+    let mode = file.metadata().with_context(|| format!("cannot stat {shown}"))?.mode();
     ensure!(mode & 0o077 == 0, "{shown} can be read by others; run `chmod 600 {shown}`");
     let mut text = String::new();
     file.by_ref()
         .take(LENGTH_MAX)
         .read_to_string(&mut text)
         .with_context(|| format!("cannot read {shown}"))?;
-    Secret(text).credential().with_context(|| format!("{shown} holds no token"))
+    Secret(text).credential().with_context(|| format!("{shown} contains no token"))
 }
 
 #[cfg(test)]

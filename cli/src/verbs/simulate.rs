@@ -1,6 +1,7 @@
-//! `berth simulate`: whole cells in virtual time, decided by a seed or a scenario; `berth-simulate` does the work.
+//! `berth simulate`: runs whole cells in virtual time, driven by a seed or a scenario. The
+//! simulators are implemented in `berth-simulate`.
 //!
-//! Ends non-zero when a run fails; the same seed with `--trace-log` shows what led to it.
+//! The exit status is non-zero if a run fails. The same seed with `--trace-log` shows the cause.
 
 use super::output;
 use crate::up::progress;
@@ -12,37 +13,44 @@ use std::fs::File;
 use std::io::BufWriter;
 use std::path::PathBuf;
 
-/// Run cells in virtual time, to find what goes wrong before it does.
+/// Run deterministic simulations of a cell in virtual time.
 #[derive(Debug, Subcommand)]
 pub enum Case {
-    /// A cell whose schedulers, disks, networks and hosts fail, then heal; prints a line a seed.
+    /// Simulate random faults and recovery in a cell.
+    ///
+    /// Schedulers, disks, networks and hosts fail and then recover. Prints one JSON line per seed.
+    #[command(after_help = "Examples:\n  \
+        berth simulate cell --seed 1 --seeds 10")]
     Cell(CellArguments),
-    /// Scenarios of high availability, judged by an expected outcome or a peer's; prints a line a scenario.
+    /// Run high availability scenarios.
+    ///
+    /// Compares each result with the expected outcome, or with that of another system. Prints one
+    /// JSON line per scenario.
     Ha(HaArguments),
 }
 
 #[derive(Debug, clap::Args)]
 pub struct HaArguments {
-    /// A JSON file such as simulate/scenarios/availability.json in berth's sources.
+    /// Scenario file (JSON), such as simulate/scenarios/availability.json in berth's source tree.
     #[arg(long, value_name = "FILE")]
     scenarios: PathBuf,
-    /// Only those lines, without the table for people on standard error.
+    /// Print only the JSON lines, without the table on standard error.
     #[arg(long)]
     json: bool,
 }
 
 #[derive(Debug, clap::Args)]
 pub struct CellArguments {
-    /// The same seed makes the same run.
+    /// Random seed. The same seed reproduces the same run.
     #[arg(long, value_name = "N", default_value_t = 1)]
     seed: u64,
-    /// So many seeds, from that one on.
+    /// Number of consecutive seeds to run, starting at --seed.
     #[arg(long, value_name = "K", default_value_t = 1, value_parser = value_parser!(u64).range(1..=1_000_000_000))]
     seeds: u64,
-    /// Events of each run until its faults end.
+    /// Number of events in each run before fault injection stops.
     #[arg(long, value_name = "S", default_value_t = 10_000, value_parser = value_parser!(u64).range(1..=1_000_000_000))]
     steps: u64,
-    /// Write down what happens, line by line.
+    /// Write a trace of the run to this file.
     #[arg(long, value_name = "FILE", conflicts_with = "seeds")]
     trace_log: Option<PathBuf>,
 }
@@ -96,7 +104,7 @@ fn storms(CellArguments { seed, seeds, steps, trace_log }: CellArguments) -> Res
     if let Some(first) = failed.first() {
         let count = failed.len();
         anyhow::bail!(
-            "{count} of {seeds} seeds failed; look into one: --seed {first} --trace-log FILE"
+            "{count} of {seeds} seeds failed; trace one with --seed {first} --trace-log FILE"
         );
     }
     Ok(())

@@ -1,4 +1,4 @@
-//! `berth token`: who may ask the API for what, and which machines may join the cell.
+//! `berth token`: manages API tokens and join tokens.
 
 use super::connection::Connection;
 use super::output::{self, Format};
@@ -10,19 +10,25 @@ use anyhow::{Context, Result, bail, ensure};
 use berth_client::view::{GrantView, TokenRequest, TokenView};
 use berth_model::{Access, HostId};
 
-/// Make, list and revoke tokens.
+/// Create, list and revoke API and join tokens.
 #[derive(Clone, Debug, clap::Subcommand)]
 pub enum Verb {
-    /// Make a token and print its secret, this once.
+    /// Create a token and print its secret.
+    ///
+    /// The secret is shown only once.
+    #[command(after_help = "Examples:\n  \
+        berth token create ci --role operator --endpoint default --expires 30d\n  \
+        berth token create new-hosts --join node --uses 10\n  \
+        berth token create scheduler-4 --join scheduler --replica 4")]
     Create(Create),
-    /// Show tokens, without their secrets.
+    /// List tokens, without their secrets.
     List {
         #[command(flatten)]
         connection: Connection,
     },
-    /// Revoke a token: from then on every scheduler refuses it.
+    /// Revoke a token on all schedulers.
     Revoke {
-        /// Name or id.
+        /// Name or ID of the token.
         #[arg(value_name = "TOKEN")]
         name: String,
         #[command(flatten)]
@@ -32,27 +38,27 @@ pub enum Verb {
 
 #[derive(Clone, Debug, clap::Args)]
 pub struct Create {
-    /// Unique in the cell; says whose it is.
+    /// Name of the token, unique in the cell.
     name: String,
-    /// What its holder may do.
+    /// Role that the token grants in the API.
     #[arg(long, value_enum, required_unless_present = "join")]
     role: Option<Role>,
-    /// Over this endpoint alone [default: the whole cell].
+    /// Limit the token to this endpoint [default: the whole cell].
     #[arg(long, conflicts_with = "join")]
     endpoint: Option<String>,
-    /// Not for the API: for `berth join` on a new machine.
+    /// Create a token for `berth join` instead of the API.
     #[arg(long, value_enum, conflicts_with = "role")]
     join: Option<Process>,
-    /// With --join node: machines that may join with it [default: 1].
+    /// With --join node: number of machines that can join with the token, 1 to 10000 [default: 1].
     #[arg(long, requires = "join", value_parser = clap::value_parser!(u32).range(1..=10_000))]
     uses: Option<u32>,
-    /// With --join node: for this host, whose certificate was lost.
+    /// With --join node: ID of an existing host that has lost its certificate.
     #[arg(long, requires = "join")]
     host: Option<HostId>,
-    /// With --join scheduler: number of the replica.
+    /// With --join scheduler: number of the new replica.
     #[arg(long, requires = "join", value_parser = clap::value_parser!(u64).range(1..))]
     replica: Option<u64>,
-    /// How long it lasts: 10m, 2h, 30d [default: one hour to join, else until it is revoked].
+    /// Lifetime, such as 10m, 2h or 30d [default: 1h for a join token, otherwise until revoked].
     #[arg(long, value_name = "TIME", value_parser = parse_positive_seconds)]
     expires: Option<u64>,
     #[command(flatten)]
@@ -61,11 +67,11 @@ pub struct Create {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 enum Role {
-    /// Looks, and asks what would be.
+    /// Read objects and run what-if queries.
     Viewer,
-    /// Runs container VMs, holds places, takes hosts in and out of service.
+    /// Also run container VMs, reserve capacity, and take hosts in and out of service.
     Operator,
-    /// All that, and policies, endpoints and tokens.
+    /// Also manage policies, endpoints and tokens.
     Admin,
 }
 
@@ -85,20 +91,20 @@ impl Create {
                 // clap asks for no `--join` beside a flag that excludes it.
                 ensure!(
                     self.uses.is_none() && self.host.is_none() && self.replica.is_none(),
-                    "--uses, --host and --replica go with --join"
+                    "--uses, --host and --replica require --join"
                 );
                 GrantView::Api { role: role.access() }
             }
-            (None, None) => bail!("say what the token is for: --role or --join"),
+            (None, None) => bail!("pass either --role or --join"),
             (Some(Process::Node), _) => {
-                ensure!(self.replica.is_none(), "--replica goes with --join scheduler");
+                ensure!(self.replica.is_none(), "--replica requires --join scheduler");
                 let host = self.host.map(|host| host.to_string());
                 GrantView::JoinNode { host, uses: self.uses.unwrap_or(1) }
             }
             (Some(Process::Scheduler), _) => {
                 ensure!(
                     self.host.is_none() && self.uses.is_none(),
-                    "--host and --uses go with --join node; a scheduler's token is for one replica"
+                    "--host and --uses require --join node; a scheduler token is for one replica"
                 );
                 let replica = self.replica.context("--join scheduler needs --replica NUMBER")?;
                 GrantView::JoinScheduler { replica }

@@ -1,4 +1,4 @@
-//! Quantities as people write and read them.
+//! Parses and formats sizes, durations, CPU counts and timestamps.
 
 use berth_client::view::ResourcesView;
 use berth_model::host::Accelerator;
@@ -42,7 +42,7 @@ pub fn parse_positive_seconds(text: &str) -> Result<u64, String> {
 
 fn positive<T: Default + PartialEq>(count: T) -> Result<T, String> {
     if count == T::default() {
-        Err("the time must be more than zero".to_owned())
+        Err("the duration must be more than zero".to_owned())
     } else {
         Ok(count)
     }
@@ -55,7 +55,7 @@ fn parse_time<T: TryFrom<u64>>(
     units: &str,
 ) -> Result<T, String> {
     let time = notation::duration(text, bare)
-        .ok_or_else(|| format!("`{text}` is not a time; write it as 30s, 10m, 1h30m or 1d"))?;
+        .ok_or_else(|| format!("`{text}` is not a duration; write it as 30s, 10m, 1h30m or 1d"))?;
     if !time.as_nanos().is_multiple_of(unit.as_nanos()) {
         return Err(format!("`{text}` is not a whole number of {units}"));
     }

@@ -23,7 +23,7 @@ pub fn print(warnings: impl IntoIterator<Item = String>) {
 fn print_found(warnings: Result<Vec<String>, ClientError>) {
     match warnings {
         Ok(warnings) => print(warnings),
-        Err(error) => tracing::debug!(%error, "names could not be checked"),
+        Err(error) => tracing::debug!(%error, "cannot check names"),
     }
 }
 
@@ -97,7 +97,8 @@ pub fn of_endpoint(endpoint: &EndpointView) {
 pub fn tiny_quota(what: &str, bytes: Option<u64>) -> Option<String> {
     let bytes = bytes.filter(|bytes| (1..SIZE_MIN.0).contains(bytes))?;
     Some(format!(
-        "a {what} of {} is too small for anything; a plain number is bytes, so write a unit, as in 2g",
+        "a {what} of {} is too small to be useful; a plain number means bytes, so add a unit, as \
+         in 2g",
         units::bytes(bytes)
     ))
 }

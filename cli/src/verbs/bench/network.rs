@@ -1,37 +1,37 @@
-//! What `berth bench network` can be told.
+//! Command-line arguments of `berth bench network`.
 
 use berth_simulate::network::{Options, Pair};
 use clap::value_parser;
 
 #[derive(Debug, clap::Args)]
 pub struct Arguments {
-    /// Docker endpoint of the cell, with the image `qperf` [default: as `docker` has it].
+    /// Docker endpoint of the cell, which must have the image `qperf` [default: the endpoint that
+    /// `docker` uses].
     #[arg(long, value_name = "HOST")]
     docker: Option<String>,
-    /// A Docker Engine to measure beside it, with the same image.
+    /// Docker Engine to compare with, which must have the same image.
     #[arg(long, value_name = "HOST")]
     engine: Option<String>,
-    /// Two hosts to measure within and between, under a name of your own: `switch=h1,h2`. May be
-    /// given several times, as for hosts with another `network_driver`.
+    /// Named pair of hosts to measure within and between, such as `switch=h1,h2`. Repeat it to
+    /// compare hosts with different `network_driver` settings.
     #[arg(long = "pair", value_name = "PAIR", value_parser = pair, default_value = "hosts=h1,h2")]
     pairs: Vec<Pair>,
-    /// Where published ports are asked, by the program `qperf` of this machine.
+    /// Address at which the local `qperf` connects to published ports.
     #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1")]
     at: String,
-    /// The same of the Docker Engine, if it has a network of its own [default: as --at].
+    /// Address of the Docker Engine's published ports [default: the value of --at].
     #[arg(long, value_name = "ADDRESS")]
     engine_at: Option<String>,
-    /// A machine beyond the hosts on which `qperf -lp 19765` runs; without it the way out is not
-    /// measured.
+    /// External machine that runs `qperf -lp 19765`. Without it, outbound traffic is not measured.
     #[arg(long, value_name = "ADDRESS")]
     outside: Option<String>,
-    /// So many networks are made and removed.
+    /// Number of networks to create and remove.
     #[arg(long, value_name = "N", default_value_t = 1000, value_parser = value_parser!(u32).range(1..=10_000))]
     networks: u32,
-    /// How long each of qperf's four tests runs, in seconds.
+    /// Duration of each of the four qperf tests, in seconds.
     #[arg(long, value_name = "N", default_value_t = 5, value_parser = value_parser!(u32).range(1..=3600))]
     seconds: u32,
-    /// One JSON object a line, for programs.
+    /// Print one JSON object per line.
     #[arg(long)]
     json: bool,
 }
@@ -53,7 +53,7 @@ fn pair(text: &str) -> Result<Pair, String> {
         let is_whole = [name, near, far].iter().all(|part| !part.is_empty()) && !far.contains(',');
         is_whole.then(|| Pair { name: name.to_owned(), hosts: [near, far].map(str::to_owned) })
     };
-    read().ok_or_else(|| format!("`{text}` is no pair: write a name and two hosts as switch=h1,h2"))
+    read().ok_or_else(|| format!("`{text}` is not a named host pair, such as switch=h1,h2"))
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! `berth get`: what there is, and with `--watch` what becomes of it.
+//! `berth get`: lists objects, and with `--watch` prints them again when they change.
 
 mod columns;
 mod watch;
@@ -17,23 +17,29 @@ use berth_client::view::{CellView, ListView};
 use berth_client::{Client, ClientError, ListQuery};
 use serde::Serialize;
 
-/// Show objects of the cell.
+/// List or show objects of the cell.
 #[derive(Clone, Debug, clap::Args)]
+#[command(after_help = "Examples:\n  \
+    berth get hosts\n  \
+    berth get container-vms --label app=web --watch\n  \
+    berth get volumes data --output json")]
 pub struct Arguments {
+    /// Kind of object.
     #[arg(value_enum)]
     kind: Kind,
-    /// Id, start of an id, or name: only this one.
+    /// Name, ID or ID prefix of one object [default: list all].
     object: Option<String>,
-    /// Only those with this label (`name` or `name=value`); may be given several times.
+    /// List only objects with this label, as `name` or `name=value` (repeatable).
     #[arg(long = "label", short = 'l', value_name = "LABEL")]
     labels: Vec<String>,
-    /// Only what belongs to this endpoint (container VMs, migrations, placements, rules, volumes and images).
+    /// List only objects of this endpoint. Applies to container VMs, migrations, placements, rules,
+    /// volumes and images.
     #[arg(long)]
     endpoint: Option<String>,
-    /// Take the answer of any replica as it is, even while the cell has no leader.
+    /// Accept a possibly stale response from any replica, even if the cell has no leader.
     #[arg(long)]
     stale: bool,
-    /// Go on and show them again whenever that would show something new, until interrupted.
+    /// Print the output again whenever it changes, until interrupted.
     #[arg(long, short)]
     watch: bool,
     #[command(flatten)]
@@ -92,7 +98,7 @@ impl Kind {
 pub async fn run(arguments: Arguments) -> Result<()> {
     let is_one = arguments.object.is_some() || arguments.kind == Kind::Cell;
     if is_one && (!arguments.labels.is_empty() || arguments.endpoint.is_some()) {
-        bail!("--label and --endpoint choose from a list, and this is one object; leave them out");
+        bail!("--label and --endpoint filter lists; omit them for a single object");
     }
     let client = arguments.connection.client()?;
     let client = if arguments.stale { client.reading_stale() } else { client };
@@ -111,12 +117,13 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     }
     let kinds = arguments.kind.events();
     if kinds.is_empty() {
-        bail!("--watch: nothing is told when this changes; look again instead");
+        bail!("--watch is not supported for this kind of object");
     }
     let between = if format == Format::Yaml { "---\n" } else { "\n" };
     watch::follow(&client, kinds, between, look).await
 }
 
+/// The client, output format and optional object of one `berth get`.
 struct Shown<'a> {
     client: &'a Client,
     format: Format,
@@ -129,7 +136,7 @@ impl Shown<'_> {
         let object = self.object.as_deref();
         match kind {
             Kind::Cell => match object {
-                Some(object) => bail!("`{object}`: there is one cell, and it needs no name"),
+                Some(object) => bail!("`{object}`: `berth get cell` takes no name"),
                 None => cell(&client.cell().await?, self.format),
             },
             Kind::Clusters => match object {
@@ -168,7 +175,7 @@ impl Shown<'_> {
             },
             Kind::Migrations => match object {
                 Some(number) => {
-                    let number = number.parse().context("a migration is named by its number")?;
+                    let number = number.parse().context("expected a migration number")?;
                     one(&MIGRATIONS, &client.migration(number).await?, self.format)
                 }
                 None => self.list(&MIGRATIONS, query, async |q| client.migrations(&q).await).await,
@@ -249,7 +256,7 @@ fn cell_rows(cell: &CellView) -> Vec<Vec<String>> {
     ];
     if let Some(call) = &cell.roll_call {
         let hosts = call.hosts.join(", ");
-        let waits = format!("{} hosts have yet to say what runs there: {hosts}", call.awaited);
+        let waits = format!("{} hosts have yet to report their VMs: {hosts}", call.awaited);
         rows.push(("restored", waits));
     }
     let containers: Vec<String> =

@@ -1,4 +1,4 @@
-//! Showing again when something changed.
+//! `berth get --watch`: prints the output again when it changes.
 
 use super::super::output;
 use anyhow::{Context, Result};
@@ -20,7 +20,7 @@ pub async fn follow(
     output::text(&shown)?;
     let mut revisions = pin!(client.follow(Some(from)));
     while let Some(revision) = revisions.next().await {
-        let revision = revision.context("the stream of events broke off")?;
+        let revision = revision.context("the event stream was interrupted")?;
         if !revision.events.iter().any(|event| kinds.contains(&event.kind.as_str())) {
             continue;
         }

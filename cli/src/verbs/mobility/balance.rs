@@ -1,4 +1,4 @@
-//! `berth balance`: what should move in a cluster and why; with `--apply`, the moves too.
+//! `berth balance`: shows the migrations recommended for a cluster, and runs them with `--apply`.
 
 use super::{MIGRATIONS, await_end};
 use crate::up::progress;
@@ -12,12 +12,17 @@ use berth_client::view::{AdviceView, ImbalanceView, MigrationView};
 use berth_client::{Client, ListQuery, WriteOptions};
 use berth_model::availability::BalancingMode;
 
-/// Show which container VMs should move and why, and which hosts could be switched off.
+/// Show or apply the migrations that would balance a cluster.
+///
+/// Also lists the hosts that could be emptied and powered off.
 #[derive(Clone, Debug, clap::Args)]
+#[command(after_help = "Examples:\n  \
+    berth balance default\n  \
+    berth balance default --apply")]
 pub struct Arguments {
-    /// Name or id.
+    /// Name or ID of the cluster.
     cluster: String,
-    /// Move them, within the cluster's limits, until nothing more is advised.
+    /// Run the migrations, within the cluster's limits, until no more are recommended.
     #[arg(long)]
     apply: bool,
     #[command(flatten)]
@@ -100,7 +105,7 @@ fn show(advice: &AdviceView, format: Format) -> Result<()> {
         return Ok(());
     }
     output::line(&format!(
-        "could be emptied and switched off: {}",
+        "could be emptied and powered off: {}",
         advice.could_be_emptied.join(", ")
     ))
 }

@@ -1,4 +1,5 @@
-//! `berth host drain`, `shutdown`, `reboot` and `status`: empty a host, and tell whatever stays.
+//! `berth host drain`, `shutdown`, `reboot` and `status`: empty a host and report everything that
+//! remains on it.
 
 use crate::clock;
 use crate::up::progress;
@@ -17,12 +18,12 @@ const LOOK: Duration = Duration::from_millis(500);
 
 #[derive(Clone, Debug, clap::Args)]
 pub struct Arguments {
-    /// Name or id.
+    /// Name or ID of the host.
     host: String,
-    /// Answer at once, not only when it is empty.
+    /// Do not wait until the host is empty.
     #[arg(long)]
     no_wait: bool,
-    /// Wait no longer than this.
+    /// Maximum time to wait, in seconds.
     #[arg(long, value_name = "SECONDS", value_parser = crate::verbs::units::parse_seconds::<u32>, default_value_t = 3600, conflicts_with = "no_wait")]
     timeout: u32,
     #[command(flatten)]
@@ -31,8 +32,8 @@ pub struct Arguments {
 
 #[derive(Clone, Debug, clap::Args)]
 pub struct ShutdownArguments {
-    /// What becomes of its container VMs: conditional, freeze, failover or migrate [default: the
-    /// cluster's].
+    /// Shutdown policy: conditional, freeze, failover or migrate. See `berth ha set --help`
+    /// [default: the cluster's policy].
     #[arg(long, value_parser = parse_word::<ShutdownPolicy>)]
     policy: Option<ShutdownPolicy>,
     #[command(flatten)]
@@ -51,7 +52,7 @@ pub async fn shut_down(arguments: ShutdownArguments, reboot: bool) -> Result<()>
     let (client, host) = (emptying.connection.client()?, &emptying.host);
     let request = ShutdownRequest { reboot, policy };
     let begun = told(client.shut_down_host(host, &request, &WriteOptions::NONE).await)
-        .with_context(|| format!("`{host}` was not readied"))?;
+        .with_context(|| format!("cannot prepare `{host}` for shutdown"))?;
     see_through(&client, begun, &emptying).await
 }
 
@@ -95,7 +96,7 @@ pub async fn await_empty(
         }
         tokio::time::sleep(LOOK).await;
         let answer = client.host_drain(&view.host).await;
-        let next = answer.with_context(|| format!("what is left on {} is not known", view.host))?;
+        let next = answer.with_context(|| format!("cannot get the drain status of {}", view.host))?;
         before = std::mem::replace(&mut view, next).left;
     }
     Ok(view)
@@ -108,10 +109,10 @@ fn goes_on(view: &HostDrainView) -> bool {
 pub fn require_empty(view: &HostDrainView) -> Result<()> {
     let host = &view.host;
     match (view.since_ms, view.left.first()) {
-        (None, _) => bail!("the drain of {host} was ended meanwhile"),
+        (None, _) => bail!("the drain of {host} was cancelled"),
         (Some(_), None) => Ok(()),
         (Some(_), Some(first)) => bail!(
-            "{host} is not empty ({}: {}); its drain goes on until `berth host undrain {host}`",
+            "{host} is not empty ({}: {}); the drain continues until `berth host undrain {host}`",
             first.name,
             how(first)
         ),
@@ -139,9 +140,9 @@ fn summary(view: &HostDrainView) -> String {
     };
     match (view.shutdown.as_ref().map(word), left) {
         (None, 0) => format!("{host} is empty"),
-        (None, _) => format!("{host} is drained since {since}; {left} left"),
-        (Some(_), 0) => format!("{host} is empty, and may be switched off now"),
-        (Some(policy), _) => format!("{host} is shut down ({policy}) since {since}; {left} left"),
+        (None, _) => format!("{host} has been draining since {since}; {left} left"),
+        (Some(_), 0) => format!("{host} is empty and can be powered off"),
+        (Some(policy), _) => format!("{host}: shutting down ({policy}) since {since}; {left} left"),
     }
 }
 
@@ -149,7 +150,7 @@ fn how(one: &LeavingView) -> String {
     match (&one.why, &one.to, one.manner) {
         (Some(why), _, _) => why.clone(),
         (None, Some(to), Some(manner)) => format!("{} to {to}", manner.name()),
-        (None, _, _) => "others come first".to_owned(),
+        (None, _, _) => "waiting for its turn".to_owned(),
     }
 }
 

@@ -1,7 +1,8 @@
-//! `berth migrate`, and in the files beside this what moves many: `host drain`, `cluster upgrade-hosts`, `balance`.
+//! `berth migrate`. The submodules hold the commands that move many container VMs: `host drain`,
+//! `cluster upgrade-hosts` and `balance`.
 //!
-//! What goes on is told on standard error, what came of it on standard output. All but an upgrade go on in the cell
-//! when the command is interrupted.
+//! Progress goes to standard error and results go to standard output. If a command is interrupted,
+//! the operation continues in the cell, except for an upgrade.
 
 pub mod balance;
 pub mod drain;
@@ -19,21 +20,27 @@ use berth_client::{Client, WriteOptions};
 /// Between two lines about one that goes on.
 const TELL_SECONDS: u8 = 5;
 
-/// Move a container VM to another host while it runs; `berth get migrations` shows them all.
+/// Live-migrate a container VM to another host.
+///
+/// `berth get migrations` lists all migrations.
 #[derive(Clone, Debug, clap::Args)]
+#[command(after_help = "Examples:\n  \
+    berth migrate web\n  \
+    berth migrate web --to h2\n  \
+    berth migrate web --cancel")]
 pub struct Arguments {
-    /// Id, start of an id, or name.
+    /// Name, ID or ID prefix of the container VM.
     container: String,
-    /// Name or id [default: the best that takes it].
+    /// Name or ID of the target host [default: the best host that fits].
     #[arg(long, value_name = "HOST")]
     to: Option<String>,
-    /// Stop it, and start it there.
+    /// Stop the container VM and start it on the target, instead of migrating it live.
     #[arg(long)]
     cold: bool,
-    /// Give up the migration that is under way.
+    /// Cancel the migration in progress.
     #[arg(long, conflicts_with_all = ["to", "cold"])]
     cancel: bool,
-    /// Answer at once, not only when it has ended.
+    /// Do not wait until the migration has finished.
     #[arg(long)]
     no_wait: bool,
     #[command(flatten)]
@@ -88,7 +95,7 @@ pub async fn migrate(arguments: Arguments) -> Result<()> {
     get::print_all(&MIGRATIONS, all, connection.output)?;
     match other {
         Some(MigrationView { name, why: Some(why), .. }) => bail!("{name} was not moved: {why}"),
-        Some(MigrationView { name, to, .. }) => bail!("it was too late: {name} is on {to}"),
+        Some(MigrationView { name, to, .. }) => bail!("too late to cancel: {name} is on {to}"),
         None => Ok(()),
     }
 }
@@ -98,7 +105,7 @@ async fn await_end(client: &Client, number: u64) -> Result<MigrationView> {
     loop {
         let answer = client.await_migration(number, TELL_SECONDS).await;
         let one =
-            answer.with_context(|| format!("what became of migration {number} is not known"))?;
+            answer.with_context(|| format!("cannot get the status of migration {number}"))?;
         if one.ended_at_ms.is_some() {
             return Ok(one);
         }

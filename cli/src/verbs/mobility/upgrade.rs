@@ -1,7 +1,9 @@
-//! `berth cluster upgrade-hosts`: one host after the other is emptied, worked on, and taken back.
+//! `berth cluster upgrade-hosts`: drains each host in turn, runs a command for it, and returns it
+//! to service.
 //!
-//! Promises: the command runs only for a host that is empty, and only while the others are connected. The first
-//! failure ends it, and that host stays drained. Keeps nothing: `--from` goes on where it ended.
+//! Guarantees: the command runs only for an empty host, and only while all other hosts are
+//! connected. The first failure stops the upgrade and leaves that host drained. No state is stored:
+//! `--from` resumes an upgrade.
 
 use super::drain::{await_empty, require_empty};
 use crate::clock;
@@ -18,27 +20,30 @@ use std::time::Duration;
 
 const HOST_VARIABLE: &str = "BERTH_UPGRADE_HOST";
 
-/// Drain one host after the other, run a command for it here, wait until it is connected, undrain it.
+/// Run a rolling upgrade of a cluster's hosts.
 ///
-/// The command finds the host's name in BERTH_UPGRADE_HOST. The first failure ends it all, and that
-/// host stays drained.
+/// For each host in turn: drains the host, runs COMMAND on this machine, waits until the host is
+/// connected, and undrains it. COMMAND gets the host's name in BERTH_UPGRADE_HOST. The first
+/// failure stops the upgrade and leaves that host drained.
 #[derive(Clone, Debug, clap::Args)]
+#[command(after_help = "Examples:\n  \
+    berth cluster upgrade-hosts default -- ./upgrade-host.sh")]
 pub struct Arguments {
-    /// Name or id.
+    /// Name or ID of the cluster.
     cluster: String,
-    /// Begin with this host, and undrain it afterwards; they are taken in the order of their names.
+    /// Resume at this host, and undrain it afterwards. Hosts are upgraded in name order.
     #[arg(long, value_name = "HOST")]
     from: Option<String>,
-    /// How long a host may take to be empty, and again to be back.
+    /// Seconds to wait for a host to drain, and again for it to reconnect.
     #[arg(long, value_name = "SECONDS", value_parser = crate::verbs::units::parse_seconds::<u32>, default_value_t = 3600)]
     timeout: u32,
-    /// For how long a host must be connected after the command to count as back: one that has begun to
-    /// reboot seems so for some seconds more.
+    /// Seconds that a host must stay connected after the command. A host that has started to reboot
+    /// still appears connected for a few seconds.
     #[arg(long, value_name = "SECONDS", value_parser = crate::verbs::units::parse_seconds::<u32>, default_value_t = 30)]
     settle: u32,
     #[command(flatten)]
     connection: Connection,
-    /// The program and its arguments.
+    /// Program to run for each host, and its arguments.
     #[arg(last = true, required = true, value_name = "COMMAND")]
     command: Vec<String>,
 }
@@ -58,7 +63,7 @@ pub async fn run(arguments: Arguments) -> Result<()> {
         let stays_out = *maintenance && !(from.is_some() && position == first);
         let upgraded = upgrade(&client, name, stays_out, &arguments).await;
         done.push(
-            upgraded.with_context(|| format!("it ended at {name}; `--from {name}` goes on"))?,
+            upgraded.with_context(|| format!("stopped at {name}; resume with `--from {name}`"))?,
         );
     }
     match connection.output {
@@ -74,7 +79,7 @@ async fn connected_hosts(client: &Client, cluster: &str) -> Result<Vec<HostView>
     let query = ListQuery { cluster: Some(cluster.to_owned()), ..ListQuery::default() };
     let mut hosts = pages::all_of(query, async |query| client.hosts(&query).await).await?;
     if let Some(silent) = hosts.iter().find(|host| !is_connected(host)) {
-        bail!("{} is silent; bring it back or delete it before another is taken out", silent.name);
+        bail!("{} is unresponsive; recover or delete it before the upgrade", silent.name);
     }
     hosts.sort_by(|a, b| a.name.cmp(&b.name));
     Ok(hosts)
@@ -95,12 +100,12 @@ async fn upgrade(
     require_empty(&await_empty(client, begun, arguments.timeout).await?)?;
     connected_hosts(client, &arguments.cluster).await?;
     progress::line(&format!("{host}: empty; running the command"));
-    let (program, words) = arguments.command.split_first().context("no command is named")?;
+    let (program, words) = arguments.command.split_first().context("no command was given")?;
     let mut command = tokio::process::Command::new(program);
     // Standard output is for the answer.
     command.args(words).env(HOST_VARIABLE, host).stdout(std::io::stderr());
     let status = command.status().await.with_context(|| format!("cannot run {program}"))?;
-    ensure!(status.success(), "{program} ended with {status}");
+    ensure!(status.success(), "{program} failed with {status}");
     progress::line(&format!("{host}: waiting until it is connected for {} s", arguments.settle));
     let back = await_return(client, host, arguments).await?;
     if stays_out {
@@ -126,5 +131,5 @@ async fn await_return(client: &Client, host: &str, arguments: &Arguments) -> Res
         is_settled.then_some(view).ok_or_else(|| "it has only just connected".to_owned())
     };
     let back = clock::wait_until(Duration::from_secs(settle + timeout), look).await;
-    back.map_err(|why| anyhow!("it is not back after {timeout} s: {why}"))
+    back.map_err(|why| anyhow!("it did not reconnect within {timeout} s: {why}"))
 }

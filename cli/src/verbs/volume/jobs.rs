@@ -1,4 +1,5 @@
-//! What takes time with a volume: begun here, done by a host, and awaited.
+//! Volume jobs: snapshot, backup, restore, verify and move. A command starts a job, a host runs it,
+//! and the command waits for the result.
 
 use crate::verbs::connection::Connection;
 use crate::verbs::get;
@@ -18,36 +19,48 @@ const MISSES_MAX: u32 = 60;
 
 const OPTIONS: WriteOptions = WriteOptions::NONE;
 
-// Without a comment for people: it would take the place of that of `berth volume`.
+// No doc comment: clap would use it in place of the help text of `berth volume`.
 #[derive(Clone, Debug, clap::Subcommand)]
 pub enum Verb {
-    /// Keep what a volume has now, in its own disk.
+    /// Create or delete a snapshot of a volume.
+    ///
+    /// The snapshot is stored in the volume's own disk.
+    #[command(after_help = "Examples:\n  \
+        berth volume snapshot data before-upgrade\n  \
+        berth volume snapshot data before-upgrade --drop")]
     Snapshot {
-        /// Name or id.
+        /// Name or ID of the volume.
         volume: String,
-        /// Of the snapshot [default: manual- and the time].
+        /// Name of the snapshot [default: manual- followed by the time].
         name: Option<String>,
-        /// Delete the snapshot of that name.
+        /// Delete the named snapshot.
         #[arg(long, requires = "name")]
         drop: bool,
         #[command(flatten)]
         how: How,
     },
-    /// Copy what a volume has now into a backup store.
+    /// Back up a volume to a backup store.
+    #[command(after_help = "Examples:\n  \
+        berth volume backup data --to vault")]
     Backup {
-        /// Name or id.
+        /// Name or ID of the volume.
         volume: String,
-        /// A backup store that the nodes' configuration names.
+        /// Backup store, from `backup_stores` in the node configuration.
         #[arg(long, value_name = "STORE")]
         to: String,
         #[command(flatten)]
         how: How,
     },
-    /// Give a volume back what a snapshot or a backup has. No container may have it meanwhile.
+    /// Restore a volume from a snapshot or a backup.
+    ///
+    /// The volume must not be attached to a container.
+    #[command(after_help = "Examples:\n  \
+        berth volume restore data --snapshot before-upgrade\n  \
+        berth volume restore data --from vault data/BACKUP")]
     Restore {
-        /// Name or id.
+        /// Name or ID of the volume.
         volume: String,
-        /// One of its snapshots.
+        /// Snapshot of this volume to revert to.
         #[arg(
             long,
             value_name = "NAME",
@@ -55,61 +68,66 @@ pub enum Verb {
             conflicts_with = "from"
         )]
         snapshot: Option<String>,
-        /// The store that has the backup.
+        /// Backup store that contains the backup.
         #[arg(long, value_name = "STORE", requires = "backup")]
         from: Option<String>,
-        /// As `berth volume backups` shows it: volume/name, of any volume of the endpoint.
+        /// Backup of any volume of the endpoint, as volume/name from `berth volume backups`.
         #[arg(requires = "from")]
         backup: Option<String>,
         #[command(flatten)]
         how: How,
     },
-    /// Read a backup, and compare it with its digests.
+    /// Read a backup and verify its checksums.
     Verify {
-        /// Any volume of the endpoint, by name or id.
+        /// Name or ID of any volume of the endpoint.
         volume: String,
-        /// The store that has the backup.
+        /// Backup store that contains the backup.
         #[arg(long, value_name = "STORE")]
         from: String,
-        /// As `berth volume backups` shows it: volume/name.
+        /// Backup to verify, as volume/name from `berth volume backups`.
         backup: String,
         #[command(flatten)]
         how: How,
     },
-    /// Delete a backup. What others need of it stays.
+    /// Delete a backup.
+    ///
+    /// Data that other backups depend on is kept.
     DropBackup {
-        /// Any volume of the endpoint, by name or id.
+        /// Name or ID of any volume of the endpoint.
         volume: String,
-        /// The store that has the backup.
+        /// Backup store that contains the backup.
         #[arg(long, value_name = "STORE")]
         from: String,
-        /// As `berth volume backups` shows it: volume/name, also of a volume that is gone.
+        /// Backup to delete, as volume/name from `berth volume backups`. Its volume need not exist.
         backup: String,
         #[command(flatten)]
         how: How,
     },
-    /// Take a volume to another datastore, also while a container has it.
+    /// Move a volume to another datastore, even while it is attached.
+    #[command(after_help = "Examples:\n  \
+        berth volume move data --to ssd-2")]
     Move {
-        /// Name or id.
+        /// Name or ID of the volume.
         volume: String,
-        /// Name or id of the datastore.
+        /// Name or ID of the target datastore.
         #[arg(long, value_name = "DATASTORE")]
         to: String,
         #[command(flatten)]
         how: How,
     },
-    /// End what is being done to a volume.
+    /// Cancel the job in progress on a volume.
     Cancel {
-        /// Name or id.
+        /// Name or ID of the volume.
         volume: String,
         #[command(flatten)]
         connection: Connection,
     },
-    /// Show the backups of an endpoint's volumes.
+    /// List the backups of an endpoint's volumes.
     Backups {
+        /// Endpoint that owns the volumes.
         #[arg(long)]
         endpoint: String,
-        /// The store that has them.
+        /// Backup store to list.
         #[arg(long, value_name = "STORE")]
         from: String,
         #[command(flatten)]
@@ -117,9 +135,10 @@ pub enum Verb {
     },
 }
 
+/// Arguments common to all volume jobs.
 #[derive(Clone, Debug, clap::Args)]
 pub struct How {
-    /// Do not wait for the end; `berth get volumes` tells how far it is.
+    /// Do not wait for the job to finish. `berth get volumes` shows its progress.
     #[arg(long)]
     detach: bool,
     #[command(flatten)]
@@ -153,7 +172,7 @@ pub async fn run(verb: Verb) -> Result<()> {
         Verb::Backups { endpoint, from, connection } => {
             let list = connection.client()?.backups(&endpoint, &from).await;
             let list =
-                told(list).with_context(|| format!("the backups in {from} are not known"))?;
+                told(list).with_context(|| format!("cannot list the backups in {from}"))?;
             return get::print_all(&get::BACKUPS, list.items, connection.output);
         }
     };
@@ -169,7 +188,7 @@ fn content(
     match (snapshot, from, backup) {
         (Some(snapshot), None, None) => Ok(VolumeJobRequest::Revert { snapshot }),
         (None, Some(store), Some(backup)) => Ok(VolumeJobRequest::Restore { store, backup }),
-        (_, _, _) => bail!("name either --snapshot, or --from and a backup"),
+        (_, _, _) => bail!("pass either --snapshot, or --from and a backup"),
     }
 }
 
@@ -177,7 +196,7 @@ async fn begin(volume: &str, request: &VolumeJobRequest, how: &How) -> Result<()
     let format = how.connection.output;
     let client = how.connection.client()?;
     let answer = client.start_volume_job(volume, request, &OPTIONS).await;
-    let begun = told(answer).with_context(|| format!("nothing was done to `{volume}`"))?;
+    let begun = told(answer).with_context(|| format!("cannot start the job on `{volume}`"))?;
     if how.detach {
         return get::print(&get::VOLUMES, &begun, format);
     }
@@ -189,7 +208,7 @@ async fn begin(volume: &str, request: &VolumeJobRequest, how: &How) -> Result<()
         ended = wait(&client, begun, tell) => ended?,
         interrupted = tokio::signal::ctrl_c() => {
             interrupted.context("cannot listen for signals")?;
-            bail!("it goes on; `berth volume cancel {volume}` ends it");
+            bail!("interrupted; the job continues, and `berth volume cancel {volume}` cancels it");
         }
     };
     let note = ended.job.as_ref().and_then(|job| job.note.as_deref());
@@ -201,12 +220,12 @@ async fn begin(volume: &str, request: &VolumeJobRequest, how: &How) -> Result<()
 
 async fn cancel(volume: &str, connection: &Connection) -> Result<()> {
     let answer = connection.client()?.cancel_volume_job(volume, &OPTIONS).await;
-    let view = told(answer).with_context(|| format!("nothing was ended of `{volume}`"))?;
+    let view = told(answer).with_context(|| format!("cannot cancel the job on `{volume}`"))?;
     if connection.output != Format::Table {
         return output::structured(connection.output, &view);
     }
     let is_ending = view.job.is_some_and(|job| job.state == JobStateView::Cancelled);
-    output::line(if is_ending { "it is being ended" } else { "nothing goes on any more" })
+    output::line(if is_ending { "cancelling the job" } else { "no job is running" })
 }
 
 /// Waits until what `begun` shows has ended, and tells each tenth of the way in percent. Fails as it does.
@@ -233,12 +252,12 @@ pub async fn wait(
 /// How far the job that began then is, in percent; `None` once it is done.
 fn progress(view: &VolumeView, since: &str) -> Result<Option<u8>> {
     let job = view.job.as_ref().filter(|job| job.since == since).ok_or_else(|| {
-        anyhow!("something else was begun with {} since; how this ended was not seen", view.name)
+        anyhow!("another job has started on {}; the result of this job is unknown", view.name)
     })?;
     match job.state {
         JobStateView::Going | JobStateView::Cancelled => Ok(Some(job.percent)),
         JobStateView::Done => Ok(None),
-        JobStateView::Failed => bail!("{}", job.error.as_deref().unwrap_or("it failed")),
+        JobStateView::Failed => bail!("{}", job.error.as_deref().unwrap_or("the job failed")),
     }
 }
 
@@ -248,7 +267,7 @@ pub async fn look(client: &Client, volume: &str) -> Result<VolumeView> {
     loop {
         match client.volume(volume).await {
             Err(error) if error.is_of_the_server() && misses < MISSES_MAX => misses += 1,
-            answer => return told(answer).context("it goes on, and nobody tells how far it is"),
+            answer => return told(answer).context("cannot get the job's progress"),
         }
         tokio::time::sleep(INTERVAL_MAX).await;
     }

@@ -1,4 +1,4 @@
-//! `berth volume label`: labels are given and taken away, and no change that others make is lost.
+//! `berth volume label`: adds and removes labels without overwriting concurrent changes.
 
 use crate::verbs::demand::parse_label;
 use crate::verbs::refused::told;
@@ -16,7 +16,7 @@ pub type Change = (String, Option<String>);
 /// `name=value`, `name` for an empty value, `name-` to take it away.
 pub fn parse(text: &str) -> Result<Change, String> {
     match text.strip_suffix('-').filter(|name| !name.contains('=')) {
-        Some("") => Err("`-` names no label; write name- to take one away".to_owned()),
+        Some("") => Err("`-` is not a label; write name- to remove one".to_owned()),
         Some(name) => Ok((name.to_owned(), None)),
         None => parse_label(text).map(|(name, value)| (name, Some(value))),
     }

@@ -1,4 +1,5 @@
-//! `berth volume` and `berth volume-store`: volumes, what is done to them, and where new ones go.
+//! `berth volume` and `berth volume-store`: manage volumes, their jobs and schedules, and the
+//! stores for new volumes.
 
 pub mod jobs;
 mod labels;
@@ -13,44 +14,54 @@ use anyhow::{Context, Result};
 use berth_client::WriteOptions;
 use berth_client::view::{VolumeAdoption, VolumeChange};
 
-/// Change volumes; `berth get volumes` shows them, and docker makes and removes them.
+/// Resize, snapshot, back up and move volumes.
+///
+/// `berth get volumes` lists volumes. Use `docker volume` to create and remove them.
 #[derive(Clone, Debug, clap::Subcommand)]
 pub enum Verb {
-    /// Make a volume larger, also while it is mounted.
+    /// Grow a volume, even while it is mounted.
+    #[command(after_help = "Examples:\n  \
+        berth volume resize data 20GiB")]
     Resize {
-        /// Name or id.
+        /// Name or ID of the volume.
         volume: String,
-        /// All that it will have, such as 20GiB.
+        /// New total size, such as 20GiB.
         #[arg(value_parser = parse_bytes)]
         size: u64,
         #[command(flatten)]
         connection: Connection,
     },
-    /// Give a volume labels, or take some away: `berth volume label tables app=db old-`.
+    /// Add or remove labels of a volume.
+    #[command(after_help = "Examples:\n  \
+        berth volume label data app=db old-")]
     Label {
-        /// Name or id.
+        /// Name or ID of the volume.
         volume: String,
-        /// name=value gives it one, name- takes it away.
+        /// name=value sets a label, and name- removes it.
         #[arg(required = true, value_name = "LABEL", value_parser = labels::parse)]
         changes: Vec<labels::Change>,
         #[command(flatten)]
         connection: Connection,
     },
-    /// Forget a volume that nobody mounts. Its files stay, and can be adopted.
+    /// Remove an unmounted volume from the cell and keep its files.
+    ///
+    /// `berth volume adopt` can import the files again.
     Forget {
-        /// Name or id.
+        /// Name or ID of the volume.
         volume: String,
         #[command(flatten)]
         connection: Connection,
     },
-    /// Make volumes known that lie in the folder of a store: of another cell, or forgotten ones.
+    /// Import existing volumes from the folder of a volume store.
+    ///
+    /// Use this for forgotten volumes, or for the volumes of another cell.
     Adopt {
-        /// Name or id that it had [default: all that the cell does not know].
+        /// Former name or ID of the volume [default: all volumes unknown to the cell].
         volume: Option<String>,
-        /// Whose it will be.
+        /// Endpoint that will own the volumes.
         #[arg(long)]
         endpoint: String,
-        /// Label of the store.
+        /// Label of the volume store.
         #[arg(long, value_name = "LABEL")]
         store: String,
         #[command(flatten)]
@@ -58,7 +69,7 @@ pub enum Verb {
     },
     #[command(flatten)]
     Job(jobs::Verb),
-    /// Have snapshots or backups made again and again.
+    /// Manage schedules for periodic snapshots and backups.
     Schedule {
         #[command(subcommand)]
         verb: schedules::Verb,
@@ -78,7 +89,7 @@ pub async fn run(verb: Verb) -> Result<()> {
         Verb::Label { volume, changes, connection } => {
             let view = labels::change(&connection.client()?, &volume, &changes)
                 .await
-                .with_context(|| format!("`{volume}` has the labels that it had"))?;
+                .with_context(|| format!("the labels of `{volume}` were not changed"))?;
             get::print(&get::VOLUMES, &view, connection.output)
         }
         Verb::Forget { volume, connection } => {

@@ -1,4 +1,4 @@
-//! `berth volume schedule`: snapshots and backups that are made again and again.
+//! `berth volume schedule`: periodic snapshots and backups.
 
 use crate::verbs::connection::Connection;
 use crate::verbs::refused::told;
@@ -10,18 +10,23 @@ use berth_client::view::VolumeScheduleRequest;
 
 #[derive(Clone, Debug, clap::Subcommand)]
 pub enum Verb {
-    /// Make or change a schedule: `berth volume schedule set nightly --endpoint main --every 1d --keep 7`.
+    /// Create or change a schedule.
+    #[command(after_help = "Examples:\n  \
+        berth volume schedule set nightly --endpoint default --every 1d --keep 7")]
     Set(Arguments),
-    /// Show an endpoint's schedules.
+    /// List an endpoint's schedules.
     List {
+        /// Endpoint that owns the schedule.
         #[arg(long)]
         endpoint: String,
         #[command(flatten)]
         connection: Connection,
     },
-    /// Delete a schedule; what it made stays.
+    /// Delete a schedule and keep its snapshots and backups.
     Delete {
+        /// Name of the schedule.
         name: String,
+        /// Endpoint that owns the schedule.
         #[arg(long)]
         endpoint: String,
         #[command(flatten)]
@@ -31,21 +36,22 @@ pub enum Verb {
 
 #[derive(Clone, Debug, clap::Args)]
 pub struct Arguments {
-    /// What its snapshots and backups are called by.
+    /// Name of the schedule, also used to name its snapshots and backups.
     name: String,
+    /// Endpoint that owns the schedule.
     #[arg(long)]
     endpoint: String,
-    /// Which volumes, by label: app=db, app=db,cache, app!=db, app, !app, or as in kubectl. All must hold;
-    /// may be given several times [default: all].
+    /// Label selector for volumes: app=db, app=db,cache, app!=db, app, !app, or kubectl syntax. If
+    /// repeated, all selectors must match [default: all volumes].
     #[arg(long, short, value_name = "TERM", value_parser = selector::parse)]
     select: Vec<selector::Terms>,
-    /// From 5m to 366d.
+    /// Interval, from 5m to 366d.
     #[arg(long, value_name = "TIME", value_parser = parse_minutes)]
     every: u32,
-    /// So many stay of each volume.
+    /// Number of snapshots or backups to keep per volume.
     #[arg(long, value_name = "COUNT")]
     keep: u16,
-    /// Make backups there [default: snapshots].
+    /// Create backups in this backup store [default: create snapshots].
     #[arg(long, value_name = "STORE")]
     to: Option<String>,
     #[command(flatten)]

@@ -1,4 +1,4 @@
-//! `berth volume-store`: where an endpoint's new volumes go.
+//! `berth volume-store`: manages the locations of an endpoint's new volumes.
 
 use crate::verbs::connection::Connection;
 use crate::verbs::refused::told;
@@ -9,21 +9,29 @@ use berth_client::WriteOptions;
 use berth_client::view::VolumeStoreRequest;
 use std::net::{Ipv4Addr, SocketAddr};
 
-/// Say where new volumes of an endpoint go. Those that are there stay where they are.
+/// Manage where an endpoint's new volumes are stored.
+///
+/// Changing a volume store does not move existing volumes.
 #[derive(Clone, Debug, clap::Subcommand)]
 pub enum Verb {
-    /// Make or change a store: `berth volume-store set default --endpoint main --datastore shared`.
+    /// Create or change a volume store.
+    #[command(after_help = "Examples:\n  \
+        berth volume-store set default --endpoint default --datastore shared\n  \
+        berth volume-store set fast --endpoint default --class ssd --quota 1TiB")]
     Set(StoreArguments),
-    /// Show an endpoint's stores.
+    /// List an endpoint's volume stores.
     List {
+        /// Endpoint that owns the store.
         #[arg(long)]
         endpoint: String,
         #[command(flatten)]
         connection: Connection,
     },
-    /// Delete a store; its volumes stay.
+    /// Delete a volume store and keep its volumes.
     Delete {
+        /// Label of the store.
         label: String,
+        /// Endpoint that owns the store.
         #[arg(long)]
         endpoint: String,
         #[command(flatten)]
@@ -33,35 +41,39 @@ pub enum Verb {
 
 #[derive(Clone, Debug, clap::Args)]
 pub struct StoreArguments {
-    /// By which clients choose it, with option VolumeStore; `default` for those that name none.
+    /// Label of the store. Clients select it with the volume option VolumeStore, and get `default`
+    /// without that option.
     label: String,
+    /// Endpoint that owns the store.
     #[arg(long)]
     endpoint: String,
     #[command(flatten)]
     place: Place,
-    /// Of the volumes there [default: the endpoint's name].
+    /// Folder for the volumes on the datastore [default: the endpoint's name].
     #[arg(long, conflicts_with = "nfs")]
     folder: Option<String>,
-    /// Of a volume whose client names none [default: 1GiB].
+    /// Size of a volume when the client gives none [default: 1GiB].
     #[arg(long, value_name = "SIZE", value_parser = parse_bytes, conflicts_with = "nfs")]
     capacity: Option<u64>,
-    /// The most that its volumes may have together, snapshots included [default: no limit].
+    /// Limit on the total size of the store's volumes, including snapshots [default: no limit].
     #[arg(long, value_name = "SIZE", value_parser = parse_bytes, conflicts_with = "nfs")]
     quota: Option<u64>,
     #[command(flatten)]
     connection: Connection,
 }
 
+/// The location of a volume store: a datastore, a datastore class or an NFS export.
 #[derive(Clone, Debug, clap::Args)]
 #[group(required = true, multiple = false)]
 struct Place {
-    /// Name or id.
+    /// Store volumes on this datastore (name or ID).
     #[arg(long)]
     datastore: Option<String>,
-    /// Any datastore of this class.
+    /// Store volumes on any datastore of this class.
     #[arg(long)]
     class: Option<String>,
-    /// An NFS 4 export, with the owner of new directories: `nfs://server/path?uid=0&gid=0&vers=4.2`.
+    /// Store volumes on an NFS 4 export, such as `nfs://server/path?uid=0&gid=0&vers=4.2`. uid and
+    /// gid set the owner of new directories.
     #[arg(long, value_name = "URL")]
     nfs: Option<String>,
 }
@@ -108,7 +120,7 @@ pub async fn run(verb: Verb) -> Result<()> {
 /// The export with its server's address in place of a name, for guests look up none.
 async fn with_address(export: String) -> Result<String> {
     let place = export.strip_prefix("nfs://").and_then(|rest| rest.split_once('/'));
-    let (server, path) = place.context("--nfs: write it as nfs://server/path")?;
+    let (server, path) = place.context("--nfs: expected nfs://server/path")?;
     if server.parse::<Ipv4Addr>().is_ok() {
         return Ok(export);
     }
