@@ -1,4 +1,4 @@
-//! What a client shows, and whom it trusts.
+//! The client's credentials, and how it verifies schedulers.
 
 use crate::{Client, ClientError};
 use berth_model::Credential;

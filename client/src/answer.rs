@@ -1,6 +1,4 @@
-//! What a scheduler answers, read whole.
-//!
-//! Promises: whatever is sent, no more than [`MAX_LENGTH`] of it is kept.
+//! Reads complete responses from a scheduler. At most [`MAX_LENGTH`] bytes are buffered.
 
 use crate::{ClientError, view};
 use reqwest::{Response, StatusCode};

@@ -1,4 +1,4 @@
-//! What can go wrong between a client and `/v1`.
+//! Errors of the `/v1` client.
 
 use crate::answer::MAX_LENGTH;
 use berth_model::view::ProblemView;
@@ -38,8 +38,8 @@ pub enum ClientError {
     Answer(#[source] reqwest::Error),
     #[error("the response is larger than {} MiB; is this a scheduler?", MAX_LENGTH >> 20)]
     TooLong,
-    #[error("cannot parse the response; check that the client and the scheduler have the same \
-             version")]
+    #[error(
+        "cannot parse the response; check that the client and the scheduler have the same version")]
     Content(#[source] serde_json::Error),
     #[error("the event stream ended; open it again")]
     StreamEnded,

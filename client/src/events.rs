@@ -1,8 +1,8 @@
-//! The stream of events, gone on with by itself where it was cut.
+//! The event stream, which resumes automatically after an interruption.
 //!
-//! Promises: every revision after the first one looked at comes once and in order, over any number
-//! of cuts and schedulers; a revision that is not kept any more ends the stream with the API's
-//! problem. Does not: filter; the API does.
+//! Every revision after the starting one is delivered once and in order, across any number of
+//! interruptions and schedulers. An expired revision ends the stream with the API's problem.
+//! Filtering is done by the API.
 
 use crate::answer::EventMeter;
 use crate::view::{EventPageView, ProblemView, RevisionView};

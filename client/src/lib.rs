@@ -1,17 +1,17 @@
-//! A typed client of the HTTP placement API `/v1`.
+//! A typed client of the HTTP API `/v1`.
 //!
-//! Promises: any of several schedulers serves any request; one that cannot be reached, does not answer
-//! or says that it cannot serve (429, 503, 504) is passed over for the next. A write carries an
-//! idempotency key, so that asking twice has one effect; what cannot carry one is sent on only if it was
-//! not done.
-//! Trouble that the API tells comes back as its problem document, with the explanation of a
+//! Any scheduler can serve any request. The client tries the next one if a scheduler is
+//! unreachable, does not respond, or returns 429, 503 or 504. A write carries an idempotency key,
+//! so a retry takes effect once. A request that cannot carry a key is retried only if it certainly
+//! had no effect. An API error is returned as its problem document, including the explanation of a
 //! refused placement.
 //!
-//! [`Client::follow`] streams what changes, over replicas and without a gap.
+//! [`Client::follow`] streams changes across replicas without gaps.
 //!
-//! A token goes with every request, over TLS or to this machine alone, and shows in no `Debug`.
+//! A token is sent with every request, but only over TLS or to this machine. It never appears in
+//! `Debug` output.
 //!
-//! Does not: ask one scheduler twice, nor keep what it read.
+//! The client does not retry on the same scheduler and does not cache responses.
 
 mod access;
 mod answer;

@@ -1,4 +1,4 @@
-//! How calls are made: what of a list is wanted, how a write is to be done.
+//! Options for list queries and writes.
 
 use berth_model::IdempotencyKey;
 use berth_model::revision::OpaqueRevision;

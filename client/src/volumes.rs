@@ -1,4 +1,4 @@
-//! Volumes, what is done to them, and the stores that they are made in: one method a call.
+//! Volumes, volume jobs and volume stores: one method per call.
 
 use crate::options::{ListQuery, WriteOptions, segment};
 use crate::view::{

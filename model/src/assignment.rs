@@ -1,4 +1,5 @@
-//! What one node should run: whole and numbered in meaning, a difference and a hash on the wire.
+//! The assignment of a node: the complete, numbered set of container VMs that it should run. It is
+//! sent as a diff and a hash.
 
 use crate::container::{ContainerSpec, StopOrder};
 use crate::ids::{ContainerId, DatastoreId, EndpointId, Epoch, Generation};
@@ -73,11 +74,11 @@ pub struct AssignmentUpdate {
 /// for the whole.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum UpdateError {
-    #[error("generation {offered:?} is older than {held:?}, which is already applied")]
+    #[error("generation {} is older than {}, which is already applied", .offered.0, .held.0)]
     Older { held: Generation, offered: Generation },
-    #[error("the update is based on generation {base:?}, but the node has {held:?}")]
+    #[error("the update is based on generation {}, but the node has {}", .base.0, .held.0)]
     OtherBase { held: Generation, base: Generation },
-    #[error("digest of generation {0:?} does not match its content")]
+    #[error("digest of generation {} does not match its content", .0.0)]
     Digest(Generation),
 }
 

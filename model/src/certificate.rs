@@ -1,15 +1,14 @@
-//! Certificates, as the state knows them: whom one names, when it was issued, and which count no
-//! longer.
+//! Certificates in the replicated state: subject, issue time and revocations.
 //!
-//! A holder's certificates are revoked together, all that were issued until then: whoever has to
-//! revoke one has mostly lost it, and could not tell which it was. What is issued afterwards is good.
+//! A revocation covers all certificates of a subject up to a point in time, because the operator
+//! usually cannot identify a lost certificate. Certificates issued later are valid.
 
 use crate::units::Timestamp;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
 
-/// Whom a certificate names in its cell. Shown as `client/alice`.
+/// The subject of a certificate within its cell. Displayed as `client/alice`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Holder {
     /// `client`, `endpoint`, `node`, …: what `berth ca issue --role` takes.

@@ -1,4 +1,4 @@
-//! What apply answers to whoever proposed a command.
+//! The result that apply returns to the proposer of a command.
 
 use crate::feature_level::FeatureLevel;
 use crate::ids::{

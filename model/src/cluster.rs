@@ -92,14 +92,14 @@ pub enum Admission {
     Slots { cpu: MilliCpus, memory: Bytes, failures: u8 },
 }
 
-/// Which of the hosts that would do is taken.
+/// How a host is chosen among those that fit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum Strategy {
-    /// The fullest: keeps whole hosts free.
+    /// The fullest host, which keeps other hosts empty.
     Pack,
-    /// The one with the fewest container VMs, then the emptiest.
+    /// The host with the fewest container VMs, then the emptiest.
     Spread,
-    /// The one whose cpu and memory stay nearest to each other in use.
+    /// The host whose CPU and memory utilization stay closest to each other.
     Balance,
 }

@@ -1,7 +1,7 @@
-//! What a container asks of the kernel that its machine has for itself: rights, limits, settings and
-//! mounts. The node passes it on as it is; the guest agent carries it out.
+//! A container's settings for its guest kernel: capabilities, limits, sysctls and mounts. The node
+//! passes them on unchanged, and the guest agent applies them.
 //!
-//! Promises: the default is what Docker gives a container for which nothing was said.
+//! The default matches Docker's default for a container without options.
 
 use crate::guest::{Capabilities, TmpfsMount};
 use crate::units::Bytes;

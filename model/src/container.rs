@@ -1,4 +1,4 @@
-//! Container VMs: what was asked for, and where each stands.
+//! Container VMs: their spec and their state.
 //!
 //! ```text
 //!            Place(datastore)        start             Place(host)        VmStarted
@@ -10,14 +10,14 @@
 //!  any of them ── rm ──► Removing ── Discarded ──► gone
 //! ```
 //!
-//! One whose restart policy says so goes from `Exited` to `Waiting` by itself, once
-//! [`Restarts::due`] has come. One that a client restarts, or that gave way to another, goes there from
-//! `Running` at its end.
+//! A restart policy moves a container VM from `Exited` to `Waiting` at [`Restarts::due`]. A
+//! container VM that a client restarts, or that is preempted, goes from `Running` to `Waiting` when
+//! its run ends.
 //!
-//! A stop takes a waiting one back to `Created`, or back to `Exited` if it ran before.
+//! A stop returns a waiting container VM to `Created`, or to `Exited` if it has run before.
 //!
-//! `Starting` and `Running` hold a charge of cpu and memory on their host; every state but
-//! `Pending` holds disk on its datastore.
+//! `Starting` and `Running` have CPU and memory allocated on their host. Every state except
+//! `Pending` has disk space allocated on its datastore.
 
 use crate::confinement::{Confinement, Limits};
 use crate::demand::Demand;
@@ -255,7 +255,7 @@ impl Exit {
     }
 }
 
-/// A run that is over.
+/// A run that has finished.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ended {
     pub exit: Exit,

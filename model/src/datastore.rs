@@ -1,4 +1,5 @@
-//! Places for files: local to one host or shared by many, told apart by who reaches them.
+//! Datastores: file storage that is local to one host or shared by many, depending on which hosts
+//! reach it.
 
 use crate::ids::{DatastoreId, HostId};
 use crate::meta::Meta;
@@ -32,7 +33,7 @@ pub struct Datastore {
     pub meta: Meta,
 }
 
-/// What a host finds wrong with a datastore that its node is to use.
+/// A fault that a host has detected on one of its configured datastores.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum DatastoreTrouble {
     /// Not there, or without an answer for long.

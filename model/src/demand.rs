@@ -1,4 +1,4 @@
-//! What a container VM needs of a host and a datastore.
+//! A container VM's requirements on a host and a datastore.
 
 use crate::ids::{ClusterId, DatastoreId, HostId};
 use crate::units::{Bytes, MilliCpus, Resources};

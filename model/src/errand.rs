@@ -1,12 +1,13 @@
-//! Small jobs that the agent does itself, in a process of its own inside the container's files: what
-//! an image need not have a program for. They go the way of processes beside the main one, see
-//! [`crate::exec`]: what they find is their output, and an archive to unpack is their input.
+//! Guest operations: small tasks that the guest agent runs in a separate process inside the
+//! container's file system, so that the image needs no tools for them. They use the exec protocol,
+//! see [`crate::exec`]. The result is the process's output, and an archive to unpack is its input.
 //!
-//! Paths are the container's; links in them lead nowhere else.
+//! Paths are resolved inside the container, and symbolic links cannot escape it.
 
 use crate::units::Bytes;
 use serde::{Deserialize, Serialize};
 
+/// An operation that the guest agent performs itself.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Errand {
     /// Writes `Vec<ProcessInfo>`.

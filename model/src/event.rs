@@ -1,4 +1,4 @@
-//! What happened, in the order of the log: kept for a while and streamed to who watches.
+//! Fleet events in log order. They are retained for a while and streamed to watchers.
 
 use crate::availability::Finding;
 use crate::ids::{
@@ -51,6 +51,7 @@ impl Subject {
     }
 }
 
+/// The kind of a fleet event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum What {
     Created,

@@ -1,5 +1,5 @@
-//! Processes that are started beside a container's main one: what is asked for, and what node and
-//! agent say of it over the channel of `guest`.
+//! Exec: additional processes in a container, and the messages about them that node and agent
+//! exchange over the channel of `guest`.
 //!
 //! ```text
 //!  node                                     agent
@@ -10,8 +10,9 @@
 //!       ─── OutputCredit ────────────────►
 //!       ◄── Exited ──────────────────────         the last of it
 //! ```
-//! Output goes to whoever listens and is kept nowhere. A node that leaves, or is not there any more,
-//! is the end of stdin and nothing else: the process runs on, and what it writes is dropped.
+//!
+//! Output goes to the attached client and is not stored. If the node leaves or disappears, stdin is
+//! closed. The process keeps running, and its output is dropped.
 
 use crate::errand::Errand;
 use crate::guest::{ExitCause, ProcessSpec, StartFailure};
@@ -89,6 +90,7 @@ pub struct ExecState {
     pub standing: ExecStanding,
 }
 
+/// The status of an exec process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ExecStanding {
     Created,

@@ -1,4 +1,4 @@
-//! Why a container VM could not be placed: counted by filter, with every host's own reason.
+//! Why a container VM could not be placed: a count per filter and a reason per host.
 
 use crate::ids::{DatastoreId, HostId, RuleId};
 use crate::rejection::QuotaKind;
@@ -7,8 +7,8 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
 
-/// The filters of placement, in the order in which they are asked. A host is counted under the
-/// first that refuses it.
+/// The placement filters, in evaluation order. A host is counted under the first filter that
+/// refuses it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Filter {
@@ -47,7 +47,7 @@ impl Filter {
     }
 }
 
-/// Why one host will not do.
+/// Why one host does not fit a placement request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Refusal {
     Silent,
@@ -187,13 +187,13 @@ impl fmt::Display for Refusal {
                 write!(f, "{needed} of {name} needed, {free} free")
             }
             Refusal::NumaShort { needed, fitting } => {
-                write!(f, "{needed} NUMA nodes with enough free capacity needed, {fitting} \
-                           available")
+                write!(f,
+                    "{needed} NUMA nodes with enough free capacity needed, {fitting} available")
             }
-            Refusal::NoShares => f.write_str("the host cannot apply CPU or memory shares (no \
-                cgroups)"),
-            Refusal::NetworkUnreachable { network } => write!(f, "the host cannot reach network \
-                {network}"),
+            Refusal::NoShares => f.write_str(
+                "the host cannot apply CPU or memory shares (no cgroups)"),
+            Refusal::NetworkUnreachable { network } => write!(f,
+                "the host cannot reach network {network}"),
             Refusal::NoSuchDatastore { disk } => {
                 write!(f, "the host cannot reach a suitable datastore for the {disk} disk")
             }
@@ -208,7 +208,7 @@ impl fmt::Display for Refusal {
     }
 }
 
-/// Why no host will do.
+/// Why no host fits a placement request.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Explanation {
     /// Hosts that were asked.
@@ -235,8 +235,8 @@ impl Explanation {
 }
 
 impl fmt::Display for Explanation {
-    /// One line for people: `0 of 3 hosts fit: 2 capacity, 1 availability; 512 MiB less memory
-    /// would fit`.
+    /// A summary in one line: `0 of 3 hosts fit: 3 refused by capacity; it would fit with 512 MiB
+    /// less memory`.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "0 of {} hosts fit", self.considered)?;
         for (position, (filter, count)) in self.refused.iter().enumerate() {
@@ -303,10 +303,10 @@ impl fmt::Display for Relaxation {
             }
             Relaxation::LessResource { name, amount } => write!(f, "{amount} less of {name}"),
             Relaxation::AnyNuma => f.write_str("no NUMA binding"),
-            Relaxation::WithoutNetwork(name) => write!(f, "network {name} removed from the \
-                request"),
-            Relaxation::WithoutLabel { name } => write!(f, "host label {name} removed from the \
-                request"),
+            Relaxation::WithoutNetwork(name) => write!(f,
+                "network {name} removed from the request"),
+            Relaxation::WithoutLabel { name } => write!(f,
+                "host label {name} removed from the request"),
             Relaxation::LargerQuota { what, amount } => {
                 write!(f, "the quota raised by {}", what.limit(*amount))
             }

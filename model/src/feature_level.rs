@@ -1,8 +1,9 @@
-//! Feature levels: which commands a cell may hold while its replicas run several releases.
+//! Feature levels: which commands a cell's log may contain while its replicas run different
+//! releases.
 //!
-//! A command that an older replica cannot read would end it. So each command belongs to a level, a
-//! replica says up to which it reads, and the cell's level rises once all of them read the next.
-//! It never falls: what is in the log stays there.
+//! A replica stops on a command that it cannot decode. So each command has a level, and each
+//! replica announces the highest level that it supports. The cell's level increases once all
+//! replicas support the next one. It never decreases, because commands stay in the log.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,11 +1,13 @@
-//! What the two nodes of a migration say to each other, on a stream of
+//! Messages between the two nodes of a migration, on a stream of
 //! [`crate::stream::StreamRequest::HandOver`].
 //!
 //! ```text
 //!  source:  Offer          State, State, …      Whole            Cost
 //!  target:         Ready      Took, Took, …            WentOn
 //! ```
-//! Either may end it with `GivenUp`. Nothing here decides whose the run is, see [`crate::migration`].
+//!
+//! Either node may abort with `GivenUp`. These messages do not decide which host owns the run, see
+//! [`crate::migration`].
 
 use crate::exec::ExecState;
 use crate::guest::{ExitStatus, HostToGuest};
@@ -88,7 +90,7 @@ impl MachineModel {
     }
 }
 
-/// What a target has to know of a run beside its order.
+/// The details of a run that the target needs in addition to its order.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Offer {
     pub shape: Shape,
@@ -97,7 +99,7 @@ pub struct Offer {
     pub log_credit: u64,
 }
 
-/// A machine as it was started; the order of its run may have changed since.
+/// The virtual hardware that a VM was started with. The order of its run may have changed since.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Shape {
     pub vcpus: u64,
@@ -133,7 +135,7 @@ pub struct AgentLink {
     pub beside: Vec<Conversation>,
 }
 
-/// How far node and agent have come with a process beside the main one, see [`crate::exec`].
+/// The channel state of one exec process between node and agent, see [`crate::exec`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Conversation {
     /// As the agent knows it.

@@ -1,7 +1,8 @@
-//! What the owner of an endpoint is told of its containers, images, volumes and networks: `docker events`.
+//! Docker events: the events of an endpoint's containers, images, volumes and networks, as shown by
+//! `docker events`.
 //!
-//! Each names its subject as it was called then, so that it can be told after the subject is gone.
-//! [`crate::event`] is another matter: changes of objects, for those who follow the fleet.
+//! Each event stores its subject's name at the time, so it can be reported after the subject is
+//! removed. The fleet events of `/v1` are separate, see [`crate::event`].
 
 use crate::container::NetworkMode;
 use crate::health::Health;
@@ -10,6 +11,7 @@ use crate::units::{Bytes, Timestamp};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
+/// One Docker event, with its log index, time and endpoint.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Happening {
     pub index: u64,
@@ -18,13 +20,14 @@ pub struct Happening {
     pub told: Told,
 }
 
+/// The subject and action of a Docker event.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Told {
     pub subject: Named,
     pub deed: Deed,
 }
 
-/// An object as it was called then.
+/// The subject of a Docker event, with its name at the time.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Named {
     Container {
@@ -55,6 +58,7 @@ pub enum Named {
     },
 }
 
+/// The action of a Docker event.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Deed {
     // Of containers, the first and `Removed` of volumes and networks too; the fleet finds these itself.

@@ -1,7 +1,7 @@
-//! Health checks: what is asked for, how it stands, and what the last checks said.
+//! Health checks: configuration, status and recent results.
 //!
-//! The guest agent runs them. How a container stands is a fact that the fleet keeps; what each check
-//! said stays with its agent and node, and is asked for.
+//! The guest agent runs the checks. The fleet stores a container's health status. The individual
+//! results stay with the agent and the node, and are fetched on demand.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,4 +1,4 @@
-//! Machines that run container VMs, as the fleet knows them and as their nodes describe them.
+//! Hosts: their record in the fleet, and the facts that their nodes report.
 
 use crate::datastore::{DATASTORE_LABEL, DatastoreTrouble};
 use crate::ids::{ClusterId, DatastoreId, HostId};
@@ -36,7 +36,7 @@ pub enum HostState {
     Silent { since: Timestamp },
 }
 
-/// What placed container VMs and reservations hold of a host beside cpu and memory.
+/// The allocations of container VMs and reservations on a host, other than total CPU and memory.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Held {
     /// Countable things by name; none stands at zero.
@@ -157,12 +157,12 @@ impl HostFacts {
     }
 }
 
-/// How guest code is executed, found by booting a guest, not by looking for a device.
+/// How guest code is executed. Detected by booting a guest, not by checking for a device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum Accelerator {
     Kvm,
-    /// QEMU's own translator: ten to thirty times slower than the hardware.
+    /// TCG, QEMU's software emulation: ten to thirty times slower than the hardware.
     Tcg,
     /// The simulated hypervisor of benchmarks and simulations.
     Simulated,

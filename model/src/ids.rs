@@ -1,9 +1,9 @@
-//! Every id of berth, one newtype each, made in this one file.
+//! All ids of berth, one newtype each.
 //!
-//! Ids are drawn by whoever takes the request and carried in the command, so that apply never
-//! draws a number. Text form: container and image ids are 64 hex digits as Docker shows them;
-//! all others are 32 hex digits behind the name of their kind (`host-…`). In binary formats an
-//! id is a byte string: one copy, where an array would be read byte by byte.
+//! The request handler generates an id and puts it in the command, so apply needs no RNG. In text,
+//! container and image ids are 64 hex digits, as in Docker. Most others are the name of their kind
+//! followed by 32 hex digits (`host-…`). In binary formats an id is a byte string, which is read in
+//! one copy instead of byte by byte.
 
 use serde::de::{Error as _, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};

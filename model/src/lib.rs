@@ -1,9 +1,9 @@
-//! The nouns of berth: what the fleet holds, what is asked of it, what is observed, and the
-//! messages that carry these between processes.
+//! The data model of berth: the objects of the fleet, commands, observations, and the messages that
+//! carry them between processes.
 //!
-//! Pure: no IO, no clock, no randomness of its own. Everything here that is stored or sent is
-//! encoded by `berth-wire`; the types of this crate are format version 3, held by golden bytes
-//! in the tests. JSON for people lives apart, in `view`.
+//! The crate is pure: it has no IO, clock or RNG of its own. `berth-wire` encodes everything that
+//! is stored or sent. The types of this crate are format version 3, which golden bytes in the tests
+//! pin. The JSON types of `/v1` are separate, in `view`.
 
 pub mod assignment;
 pub mod availability;

@@ -1,4 +1,4 @@
-//! Where a container's output goes beside those who are attached.
+//! Log drivers: the destination of a container's output, in addition to attached clients.
 
 use crate::units::Bytes;
 use serde::{Deserialize, Serialize};

@@ -1,4 +1,4 @@
-//! What every object of the fleet carries.
+//! Metadata common to all objects of the fleet.
 
 use crate::ids::EndpointId;
 use crate::units::Timestamp;

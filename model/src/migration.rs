@@ -1,14 +1,16 @@
-//! Moving a run to another host while it goes on.
+//! Live migration: moving a run to another host without stopping it.
 //!
 //! ```text
 //!  Migrate ─► source: Want::Send ─── memory ───► target: Want::Receive
 //!                          └─► <container>/migration.<name>: "moved" or "stayed", whoever writes first ◄─┘
 //!                                   └─► VmMoved or VmStayed, from either node
 //! ```
-//! A run keeps its epoch, and with it its log. The target writes "moved" once it has all of the machine, and only
-//! then lets it go on; either node writes "stayed" to give up, and only then does the source go on. So the two
-//! settle it without a leader, and the fleet learns of it afterwards. Where the delta is copied, and that
-//! directory with it, the source's counts, and the target asks the source to write "moved".
+//!
+//! A run keeps its epoch, and therefore its log. The target writes "moved" once it has the whole
+//! VM, and only then resumes it. Either node writes "stayed" to abort, and only then does the
+//! source resume. So the two nodes decide without a leader, and the fleet learns the outcome
+//! afterwards. If the delta disk and its directory are copied, the source's directory is
+//! authoritative, and the target asks the source to write "moved".
 
 use crate::ids::{DatastoreId, HostId, VolumeId};
 use crate::revision::Incarnation;

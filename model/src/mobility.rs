@@ -1,6 +1,6 @@
-//! What the fleet keeps of migrations and of hosts that are being emptied, and why one is refused.
+//! The fleet's records of migrations and host drains, and the reasons to refuse a migration.
 //!
-//! What the two nodes of a live migration are told stands in [`crate::migration`].
+//! The orders for the two nodes of a live migration are in [`crate::migration`].
 
 use crate::availability::ShutdownPolicy;
 use crate::explanation::{Explanation, Refusal};
@@ -20,12 +20,13 @@ pub struct Move {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum Manner {
-    /// The run goes on.
+    /// The container VM keeps running.
     Live,
-    /// The run is stopped, and the next starts on the target.
+    /// The container VM is stopped, and started on the target.
     Cold,
 }
 
+/// Why a migration was started.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reason {
     pub cause: Cause,
@@ -37,14 +38,14 @@ pub struct Reason {
 #[serde(rename_all = "kebab-case")]
 pub enum Cause {
     Operator,
-    /// Its host is being emptied.
+    /// Its host is being drained.
     Drain,
     Balance,
-    /// A required rule is broken where it is.
+    /// A required rule is violated on its current host.
     Rule,
-    /// To a host that its rules prefer, or that it left for a maintenance.
+    /// It returns to a host that its rules prefer, or that it left for maintenance.
     MoveBack,
-    /// It had moved when a restored cell found it. Nobody can ask for this.
+    /// A restored cell found that it had already moved. This cause cannot be requested.
     Found,
 }
 
@@ -77,6 +78,7 @@ pub struct Migration {
     pub ended: Option<(Timestamp, Outcome)>,
 }
 
+/// How a migration ended.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Outcome {
     /// Of a cold one only the time is known, from its beginning until it was placed on the target.
@@ -107,7 +109,7 @@ pub struct Shutdown {
     pub keeps_maintenance: bool,
 }
 
-/// Why a container VM cannot be moved, and what to do instead.
+/// Why a container VM cannot be migrated, and what to do instead.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Obstacle {
     #[error("it is not running; a host is chosen again at its next start")]

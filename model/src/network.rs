@@ -1,12 +1,13 @@
-//! Networks of container VMs: subnets over all hosts of a cell, who is on them, and published ports.
+//! Networks of container VMs: subnets that span the hosts of a cell, their members, and published
+//! ports.
 //!
-//! What a container VM has of them stands in its spec, as [`Attachments`], and the fleet draws addresses into
-//! it. What hosts are told of all others is a [`Directory`].
+//! A container VM's NICs and ports are in its spec, as [`Attachments`], and the fleet allocates
+//! their addresses. Hosts learn about all other members from a [`Directory`].
 //!
-//! A network with [`Outer`] is a container network: one of the building, which hosts reach and
-//! whose addresses container VMs have there. All others are ours alone.
+//! A network with [`Outer`] is a container network: an external network that hosts reach and on
+//! which container VMs have their own addresses. All other networks exist only inside berth.
 //!
-//! Not here: which hosts reach what, see [`crate::Supply`].
+//! For the networks that each host reaches, see [`crate::Supply`].
 
 mod directory;
 mod kept_addresses;
@@ -46,7 +47,7 @@ pub const DEFAULT_NETWORK: &str = "bridge";
 /// What fits between hosts that reach each other over IPv4, by links that carry 1,500 bytes; the
 /// most that a network may have. Over IPv6 20 bytes less fit, and a full frame goes in two pieces.
 pub const MTU: u16 = 1400;
-/// The same of container networks, whose frames are not wrapped.
+/// The MTU of container networks, whose frames are not encapsulated.
 pub const OUTER_MTU: u16 = 1500;
 /// Numbers of networks lie below it: a vxlan has 24 bits for them. 0 is none.
 pub const NUMBERS: u32 = 1 << 24;
@@ -90,8 +91,8 @@ pub struct Network {
     pub outer: Option<Outer>,
 }
 
-/// Who may speak with whom on a network; enforced at the host's end of the cable. Answers may
-/// always pass.
+/// Trust level: which connections a network allows. Enforced on the host side of the NIC. Replies
+/// are always allowed.
 #[derive(
     Clone,
     Copy,
@@ -107,20 +108,20 @@ pub struct Network {
 )]
 #[serde(rename_all = "kebab-case")]
 pub enum Trust {
-    /// Nobody with anybody.
+    /// Allow no connections.
     Closed,
-    /// It begins to speak with the outside, and nobody else with it.
+    /// Allow outbound connections to the outside, and no inbound connections.
     Outbound,
-    /// Those on the network with each other, and nobody with the outside.
+    /// Allow connections between members of the network, and none with the outside.
     Peers,
-    /// It begins with anybody, and others with its published ports.
+    /// Allow all outbound connections. Allow inbound only to published ports.
     Published,
-    /// Everybody with everybody.
+    /// Allow all connections.
     #[default]
     Open,
 }
 
-/// What makes a network one of the building, on which container VMs have addresses of their own.
+/// The settings of an external network on which container VMs have their own addresses.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Outer {
     /// As configurations of hosts name it, see [`crate::Supply`].
@@ -173,7 +174,7 @@ pub struct Nic {
     pub trust: Option<Trust>,
 }
 
-/// Whom a link leads to.
+/// The target of a container link.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Linked {
     /// This one and no successor, as on networks where nobody has a name.

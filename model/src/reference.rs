@@ -1,7 +1,8 @@
-//! Names of images, as registries and the engine write them: `busybox`, `localhost:5000/team/app:2`.
+//! Image references, as registries and Docker Engine write them: `busybox`,
+//! `localhost:5000/team/app:2`.
 //!
-//! The grammar is that of the distribution project. Promises: what one part of berth takes for a name,
-//! all do; a name says one registry and one path there, and no path climbs out of it.
+//! The grammar is that of the distribution project. All parts of berth accept the same names. A
+//! name identifies one registry and one path in it, and the path cannot escape the registry.
 
 use crate::ids::BlobDigest;
 use crate::registry::Repository;

@@ -1,6 +1,6 @@
-//! What nodes are asked to do with image registries, and how they tell of it.
+//! Registry operations that nodes perform, and their progress reports.
 //!
-//! Credentials are shown in no `Debug`, are part of no command, and travel in streams alone.
+//! Credentials never appear in `Debug` output or in commands. They are sent only in streams.
 
 use crate::ids::{BlobDigest, DatastoreId, EndpointId, ImageId};
 use crate::units::Bytes;
@@ -46,7 +46,7 @@ pub struct PullOrder {
     pub credentials: Credentials,
 }
 
-/// Which images of a repository.
+/// Selects the images to pull from a repository.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Wanted {
     Tag(String),
@@ -134,7 +134,7 @@ pub struct FoundRepository {
     pub official: bool,
 }
 
-/// What kind of trouble it is, for those who answer with a status.
+/// The kind of a registry error, for choosing an HTTP status.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RegistryTrouble {
     /// The registry has no such thing, or hides it from this client.

@@ -1,4 +1,5 @@
-//! Why apply says no. The same on every replica; changes nothing.
+//! The reasons for which apply rejects a command. A rejection is the same on every replica and
+//! changes nothing.
 
 use crate::explanation::Refusal;
 use crate::feature_level::FeatureLevel;
@@ -68,8 +69,8 @@ pub enum Rejection {
     GangBroken(Box<Rejection>),
     #[error("{0} cannot be preempted for this request")]
     NotDisplaceable(String),
-    #[error("the reservation has another owner or was made for a different request; request a new \
-             one")]
+    #[error(
+        "the reservation has another owner or was made for a different request; request a new one")]
     OtherReservation(ReservationId),
     #[error("the idempotency key was used for a different request; use a new key")]
     KeyReused,
@@ -116,8 +117,8 @@ pub enum Rejection {
     NoSuchNetwork(String),
     #[error("Pool overlaps with other one on this address space: {subnet} with network {network}")]
     SubnetTaken { subnet: String, network: String },
-    #[error("Address already in use: {address} on network {network} is assigned to container \
-             {holder}")]
+    #[error(
+        "Address already in use: {address} on network {network} is assigned to container {holder}")]
     AddressTaken { address: String, network: String, holder: String },
     #[error(
         "no available IPv4 addresses on network {network}: all of {range} are allocated, including \

@@ -1,4 +1,4 @@
-//! What nodes observed. Facts are past tense; the log carries changes only.
+//! Observations of nodes. Facts are named in the past tense, and the log carries only changes.
 
 use crate::assignment::RunOrder;
 use crate::container::Exit;

@@ -1,7 +1,7 @@
-//! Places that are held: the answer to a placement request that asked to reserve.
+//! Reservations: placements that a request asked to keep.
 //!
-//! A reservation takes room on its host and datastores as a running container VM does, until it is
-//! released, has expired, or a container VM was made on it.
+//! A reservation uses capacity on its host and datastores like a running container VM. It ends when
+//! it is released, when it expires, or when a container VM is created on it.
 
 use crate::demand::Demand;
 use crate::host::NumaNodes;
@@ -36,7 +36,7 @@ impl Reservation {
     }
 }
 
-/// What is asked for: many requests of one shape share it.
+/// The demand and labels of a placement request. Identical requests share one.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PlacementWish {
     pub demand: Demand,
@@ -44,7 +44,7 @@ pub struct PlacementWish {
     pub labels: BTreeMap<String, String>,
 }
 
-/// Host and datastores, chosen together.
+/// A placement: a host and datastores, chosen together.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Place {
     pub host: HostId,

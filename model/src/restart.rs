@@ -1,4 +1,4 @@
-//! Whether a container is started again when it has ended, and what came of that.
+//! Restart policies, and the restart state of a container.
 
 use crate::units::Timestamp;
 use serde::{Deserialize, Serialize};

@@ -98,13 +98,13 @@ impl Serialize for Revision {
     }
 }
 
-/// A revision as a client holds it: opaque text.
+/// A revision of the cell's state, as an opaque string.
 #[derive(
     Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize, schemars::JsonSchema,
 )]
 #[serde(transparent)]
 pub struct OpaqueRevision(
-    /// Empty while the cell is not set up.
+    /// Empty until the cell has been created.
     #[schemars(regex(pattern = r"^([0-9a-f]{44})?$"))]
     pub String,
 );

@@ -1,11 +1,11 @@
-//! Placement rules: what keeps container VMs together, apart, spread out, on or off something.
+//! Placement rules: affinity, anti-affinity, spreading, and host and datastore constraints.
 //!
-//! A rule speaks of the container VMs (and reservations) that its selector matches, of one
-//! endpoint or, owned by `system`, of all. It counts them in buckets of a scope: hosts, fault
-//! domains of one level, clusters or datastores. A host that has no domain of the level is in no
-//! bucket: a required rule over that level refuses it.
+//! A rule applies to the container VMs and reservations that its selector matches. It covers one
+//! endpoint, or all endpoints if `system` owns it. It counts its subjects in the buckets of a
+//! scope: hosts, fault domains of one level, clusters or datastores. A host without a domain of
+//! that level is in no bucket, so a required rule over the level refuses it.
 //!
-//! Does not: act. A rule that was kept at placing and is broken later is reported.
+//! A rule takes no action itself. A violation that arises after placement is reported.
 
 use crate::ids::{DatastoreId, RuleId};
 use crate::meta::Meta;

@@ -1,8 +1,9 @@
-//! The link between a node and the leader: nodes dial, one session with the leader at a time.
+//! The session between a node and the leader. The node connects, and has one session at a time.
 //!
-//! After TLS and Hello the node sends `Register`; a follower answers `Redirect` and closes. Then
-//! heartbeats each second one way, assignments the other way, reports until acknowledged. Leader and
-//! followers tell where the cell's schedulers are, so that a node finds those that came later.
+//! After TLS and Hello the node sends `Register`. A follower responds with `Redirect` and closes.
+//! The node then sends a heartbeat every second, and resends reports until they are acknowledged.
+//! The leader sends assignments. Leader and followers also send the addresses of the cell's
+//! schedulers, so a node finds schedulers that were added later.
 
 use crate::assignment::AssignmentUpdate;
 use crate::availability::witness::{Sighting, Watch};

@@ -1,9 +1,9 @@
-//! Tokens: who may ask the API for what, and which machines may join the cell.
+//! Tokens: API access, and permission for machines to join the cell.
 //!
-//! A token is an id, which everybody may see, and a secret of 256 random bits, which only its
-//! holder has. Promises: the state keeps the secret's digest alone, so neither log nor snapshot
-//! lets anybody in; digests are compared in constant time; no `Debug` shows a secret.
-//! Does not: stretch the secret. There is nothing to guess in 256 random bits, so one SHA-256 does.
+//! A token consists of a public id and a secret of 256 random bits. The state stores only the
+//! secret's digest, so neither the log nor a snapshot grants access. Digests are compared in
+//! constant time, and no `Debug` output shows a secret. The secret is not stretched: 256 random
+//! bits cannot be guessed, so one SHA-256 is enough.
 
 use crate::ids::{HostId, TokenId};
 use crate::meta::Meta;
@@ -14,7 +14,7 @@ use std::fmt;
 use std::str::FromStr;
 use subtle::ConstantTimeEq as _;
 
-/// What a caller of the API may do. Each may do what those before it may.
+/// The role of an API caller. Each role includes the permissions of those before it.
 #[derive(
     Clone,
     Copy,
@@ -30,11 +30,11 @@ use subtle::ConstantTimeEq as _;
 )]
 #[serde(rename_all = "kebab-case")]
 pub enum Access {
-    /// Looks, and asks what would be.
+    /// Reads objects and runs what-if queries.
     Viewer,
-    /// Runs container VMs, holds places, and takes hosts in and out of service.
+    /// Runs container VMs, makes reservations, and takes hosts in and out of service.
     Operator,
-    /// Changes who may do what and how much: policies, endpoints, tokens.
+    /// Manages permissions and limits: policies, endpoints and tokens.
     Admin,
 }
 

@@ -4,14 +4,15 @@
 //!  CreateVolume ─► Planned ── first VmStarted ─► Ready ── rm ─► Removing ── VolumeGone ─► gone
 //! ```
 //!
-//! A mount is a text of `ContainerSpec::volumes`, see [`Mount`]: those of the first release are paths, and
-//! so no encoded struct changed for it. A [`VolumeMount`] therefore goes through JSON only, and a [`Volume`]
-//! through both encodings.
+//! A mount is a string in `ContainerSpec::volumes`, see [`Mount`]. Plain paths are valid mounts,
+//! which keeps the encoded structs compatible with the first release. A [`VolumeMount`] is
+//! therefore encoded only as JSON, and a [`Volume`] in both encodings.
 //!
-//! Who holds a volume is nowhere here: that is told by the states of the container VMs that name it.
+//! The attached container is not stored here. It follows from the states of the container VMs that
+//! mount the volume.
 //!
-//! What takes time is a [`VolumeJob`] in the volume's record, one at a time. The fleet alone says what
-//! follows it.
+//! A long-running operation is a [`VolumeJob`] in the volume's record, one at a time. Only the
+//! fleet decides which job follows.
 
 use crate::device::Device;
 use crate::ids::{DatastoreId, EndpointId, Epoch, VolumeId};

@@ -1,9 +1,9 @@
-//! Who a request claims to be, from its connection and its headers. Pure.
+//! The identity that a request claims, derived from its connection and headers. Pure.
 //!
-//! A plain connection comes from this machine, and whoever can make one is its user. That does not
-//! hold for what others send through them: a page in their browser (`Origin`; or a name that was
-//! made to lead here, in `Host`), or a proxy. Those are nobody until they show something. Programs
-//! send an `Origin`, too, where they open a websocket, and it tells them from pages.
+//! A plain connection comes from this machine, so its client counts as the local user. That does
+//! not hold for relayed requests: those from a web page (`Origin`, or a rebound DNS name in `Host`)
+//! or from a proxy. They are unauthenticated until they present a credential. Programs also send
+//! `Origin` when they open a websocket, and its value distinguishes them from web pages.
 
 use super::Denied;
 use berth_model::certificate::{Certificate, Holder};

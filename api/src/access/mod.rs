@@ -1,18 +1,19 @@
-//! Who asks, and whether they may: one answer for `/v1` and for the Docker endpoint.
+//! Authentication and authorization, shared by `/v1` and the Docker endpoint.
 //!
 //! ```text
 //!  connection, headers ─► claim (pure) ─► the fleet knows it? ─► Caller ─► may(Need)? ─► the operation
 //! ```
-//! Promises: nobody is anybody by default. A token or certificate is held against a fleet as of a read
-//! index, so one that was revoked is refused by every replica at once. Where no leader is to be had, what
-//! this replica knows counts: it can show no more than that either, and change nothing.
 //!
-//! | shown | is |
+//! Access is denied by default. A token or certificate is checked against the fleet at a read
+//! index, so every replica rejects a revoked one immediately. Without a leader the replica uses its
+//! local state. It cannot show more than that state, and it cannot change anything.
+//!
+//! | credential | identity |
 //! |---|---|
-//! | a token | what the token says |
+//! | a token | the token's role and scope |
 //! | a certificate `berth://<cell>/client/<id>` | an admin of the cell |
 //! | a certificate `berth://<cell>/endpoint/<name>` | an operator of that endpoint |
-//! | nothing, from a program on this machine | an admin of the cell |
+//! | none, from a program on this machine | an admin of the cell |
 
 mod claim;
 
@@ -29,10 +30,10 @@ use std::time::Duration;
 /// Whose certificates an API takes.
 pub const ROLES: [Role; 2] = [Role::Client, Role::Endpoint];
 
-/// How long a stream may outlive a token whose time is over.
+/// Maximum time that a stream may outlive an expired token.
 const LOOK_AGAIN: Duration = Duration::from_secs(10);
 
-/// Who asks.
+/// An authenticated caller.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Caller {
     pub principal: Principal,
@@ -41,22 +42,22 @@ pub struct Caller {
     pub endpoint: Option<EndpointId>,
 }
 
-/// Who may ask for an operation.
+/// The access that an operation requires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Need {
-    /// Whoever can connect: what load balancers ask.
+    /// No authentication, as for load balancer probes.
     Nothing,
-    /// So much, over the whole cell.
+    /// This role on the whole cell.
     Cell(Access),
-    /// So much, over an endpoint: it shows and changes what is the caller's alone.
+    /// This role on an endpoint. The operation shows and changes only the caller's objects.
     Endpoint(Access),
 }
 
-/// Why a request is turned away.
+/// Why a request is denied.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Denied {
-    #[error("authentication required: send a token (Authorization: Bearer …) or a client \
-             certificate")]
+    #[error(
+        "authentication required: send a token (Authorization: Bearer …) or a client certificate")]
     Nobody,
     #[error("unknown token: it was revoked, has expired, or was never issued")]
     UnknownToken,
@@ -64,8 +65,8 @@ pub enum Denied {
     Revoked,
     #[error("the certificate belongs to an endpoint that does not exist")]
     UnknownEndpoint,
-    #[error("this operation requires {need} of the cell, and you are {held}; ask an admin for a \
-             token")]
+    #[error(
+        "this operation requires {need} of the cell, and you are {held}; ask an admin for a token")]
     TooLittle { need: &'static str, held: &'static str },
     #[error("your access is limited to the objects of your own endpoint")]
     OtherEndpoint,

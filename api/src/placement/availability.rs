@@ -1,6 +1,6 @@
-//! The availability policy of a cluster, and its brake.
+//! A cluster's availability policy and its brake.
 //!
-//! Promises: a change keeps what it does not name, also what another client changed a moment before.
+//! An update preserves the fields that it omits, including concurrent changes by other clients.
 
 use super::call::Call;
 use super::clusters::gone;

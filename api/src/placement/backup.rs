@@ -1,8 +1,8 @@
-//! A backup of the cell, from any replica.
+//! Streams a backup of the cell from any replica.
 //!
-//! Promises: what is streamed is one state of the fleet, at least as new as every answer given
-//! before; with `consistency=stale` it is what this replica has, and needs no leader. A stream that
-//! was cut is no whole backup, and `berth backup --verify` says so.
+//! A backup is one state of the fleet, at least as new as every earlier response. With
+//! `consistency=stale` it is this replica's state and needs no leader. `berth backup --verify`
+//! detects a truncated backup.
 
 use super::call::Call;
 use super::errors::{Kind, Problem};

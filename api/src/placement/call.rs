@@ -1,4 +1,5 @@
-//! One request, its parameters and body held against its operation: what handlers work with.
+//! The input of a handler: one request whose parameters and body were validated against its
+//! operation.
 
 use super::Api;
 use super::errors::{Kind, Problem};

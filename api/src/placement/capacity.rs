@@ -1,4 +1,4 @@
-//! How many more of one shape fit, now and after the loss of any one host.
+//! Counts how many more identical requests fit, now and after any one host fails.
 
 use super::call::Call;
 use super::errors::{Kind, Problem};

@@ -1,4 +1,4 @@
-//! Clusters: made, shown, removed. Their policies are a resource of their own.
+//! Cluster operations: create, get, list and remove. Policies are a separate resource.
 
 use super::call::Call;
 use super::errors::{Kind, Problem};

@@ -1,10 +1,10 @@
-//! Container networks of an endpoint: networks of the building on which its container VMs have addresses of
-//! their own.
+//! An endpoint's container networks: external networks on which its container VMs have their own
+//! addresses.
 //!
-//! Promises: only operators make and remove them; a tenant's client sees and joins them. One that is there is
-//! never changed, for container VMs have its addresses.
+//! Only operators create and remove them. A tenant's client can list and join them. An existing
+//! network is never changed, because container VMs use its addresses.
 //!
-//! Does not: say which hosts reach what; their configurations do, see `networks`.
+//! The host configurations determine which hosts reach a network, see `networks`.
 
 use super::Api;
 use super::call::Call;
@@ -30,8 +30,8 @@ use std::str::FromStr;
 
 const ENDPOINT: Parameter =
     Parameter::path("endpoint", bounds::NAME, "Name or id of an endpoint.", "default");
-const NAME: Parameter = Parameter::path("name", bounds::NAME, "Network name that Docker clients \
-    use.", "lan");
+const NAME: Parameter = Parameter::path("name", bounds::NAME,
+    "Network name that Docker clients use.", "lan");
 const SPARE: Parameter =
     Parameter::path("name", bounds::NAME, "Network name that Docker clients use.", "spare-lan");
 
@@ -152,8 +152,8 @@ async fn put(call: Call) -> Result<HttpResponse, Problem> {
     let (endpoint, name) = (lookup::endpoint(fleet, call.path("endpoint"))?.id, call.path("name"));
     let new = new_network(NetworkId::from_bytes(wish.derive("network id")), name, wanted)?;
     if !fleet.knows_networks() {
-        let detail = "some hosts run an older release without container networks; upgrade them \
-                      first";
+        let detail =
+            "some hosts run an older release without container networks; upgrade them first";
         return Err(Problem::new(Kind::NotSupported, detail));
     }
     match fleet.network_named(endpoint, name) {
@@ -235,8 +235,8 @@ fn new_network(
     wanted: ContainerNetworkRequest,
 ) -> Result<NewNetwork, Problem> {
     if network::is_predefined(name) {
-        let detail = format!("the network name {name} is predefined in every endpoint; choose \
-                              another name");
+        let detail = format!(
+            "the network name {name} is predefined in every endpoint; choose another name");
         return Err(Problem::new(Kind::Contradiction, detail));
     }
     if wanted.dhcp && wanted.range.is_some() {
@@ -244,8 +244,8 @@ fn new_network(
         return Err(Problem::new(Kind::Contradiction, detail).at("range"));
     }
     if wanted.dhcp && wanted.dns.is_empty() {
-        let detail = "dns: required with dhcp, because only addresses are taken from the DHCP \
-                      server";
+        let detail =
+            "dns: required with dhcp, because only addresses are taken from the DHCP server";
         return Err(Problem::new(Kind::Contradiction, detail).at("dns"));
     }
     if wanted.dhcp && wanted.keep_addresses.is_some() {

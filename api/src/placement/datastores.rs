@@ -1,4 +1,4 @@
-//! Datastores: shown, put into maintenance, forgotten.
+//! Datastore operations: get, list, maintenance and forget.
 
 use super::call::Call;
 use super::clusters::gone;

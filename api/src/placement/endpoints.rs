@@ -194,8 +194,8 @@ async fn create(call: Call) -> Result<HttpResponse, Problem> {
     let wish = Wish::read(&call);
     let wanted: EndpointRequest = call.body()?;
     if wanted.name == SYSTEM_ENDPOINT {
-        let detail = format!("the name `{SYSTEM_ENDPOINT}` is reserved for the cell itself; choose \
-                              another");
+        let detail = format!(
+            "the name `{SYSTEM_ENDPOINT}` is reserved for the cell itself; choose another");
         return Err(Problem::new(Kind::NameTaken, detail));
     }
     let settings = EndpointSettings {

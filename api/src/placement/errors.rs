@@ -1,4 +1,4 @@
-//! Trouble as problem+json (RFC 9457), and the one place that maps it to status codes.
+//! Errors as problem+json (RFC 9457). This is the only place that maps them to status codes.
 
 use super::show;
 use crate::access::Denied;
@@ -24,7 +24,7 @@ pub struct Problem {
     pub explanation: Option<Box<ExplanationView>>,
 }
 
-/// Kinds of problems: code, title and status of each stand in one table below.
+/// The kind of a problem. One table below gives the code, title and status of each.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Kind {
     BadRequest,
@@ -106,8 +106,8 @@ impl Kind {
             Kind::Contradiction => (409, "contradiction", "The request is inconsistent"),
             Kind::Ambiguous => (409, "ambiguous", "The name matches several objects"),
             Kind::NoRoom => (409, "no-room", "No host fits the request"),
-            Kind::QuotaExceeded => (409, "quota-exceeded", "The endpoint's quota would be \
-                exceeded"),
+            Kind::QuotaExceeded => (409, "quota-exceeded",
+                "The endpoint's quota would be exceeded"),
             Kind::InUse => (409, "in-use", "The resource is in use"),
             Kind::KeyReused => {
                 (409, "key-reused", "The idempotency key was used for another request")
@@ -116,8 +116,8 @@ impl Kind {
             Kind::StartFailed => (409, "start-failed", "The process could not be started"),
             Kind::NotSupported => (409, "not-supported", "The request is not supported"),
             Kind::Gone => (410, "gone", "The revision has expired"),
-            Kind::ConditionFailed => (412, "condition-failed", "The object changed since it was \
-                read"),
+            Kind::ConditionFailed => (412, "condition-failed",
+                "The object changed since it was read"),
             Kind::TooLarge => (413, "too-large", "The request is too large"),
             Kind::MediaType => (415, "media-type", "The media type is not supported"),
             Kind::Invalid => (422, "invalid", "The body does not match the schema"),

@@ -1,4 +1,5 @@
-//! `fields=`: which members an answer may be cut down to, and the cutting.
+//! The `fields=` parameter: the field names that it accepts, and the projection of a response onto
+//! them.
 
 use serde_json::{Map, Value};
 use std::collections::BTreeSet;

@@ -1,4 +1,4 @@
-//! What probes ask: whether the process lives, whether it can serve, and its metrics.
+//! Probes: liveness, readiness and metrics.
 
 use super::call::Call;
 use super::errors::{Kind, Problem};

@@ -1,4 +1,4 @@
-//! Hosts: shown, put into maintenance, forgotten.
+//! Host operations: get, list, maintenance, forget and give up.
 
 use super::call::Call;
 use super::clusters::gone;

@@ -1,4 +1,4 @@
-//! Images: shown. They come in through the Docker endpoint.
+//! Image operations: get and list. Images are added through the Docker endpoint.
 
 use super::call::Call;
 use super::errors::{Kind, Problem};

@@ -1,4 +1,4 @@
-//! Incidents: what became of hosts that fell silent; and an operator's word that one is off.
+//! Incidents of unresponsive hosts, and manual fencing by an operator.
 
 use super::call::Call;
 use super::clusters::gone;
@@ -128,14 +128,14 @@ async fn fence(call: Call) -> Result<HttpResponse, Problem> {
     let done_before = done_before.filter(|_| wish.has_done(&fleet, STEP));
     let incident = done_before.or(fleet.incident_of(host.id)).map(|one| one.number);
     let incident = incident.ok_or_else(|| {
-        let detail = format!("{} has no incident; only an unresponsive host can be \
-                              fenced", host.facts.name);
+        let detail = format!(
+            "{} has no incident; only an unresponsive host can be fenced", host.facts.name);
         Problem::new(Kind::Conflict, detail)
     })?;
     let declare = CommandBody::DeclareDead { incident, proof: Proof::Operator };
     wish.submit(&call.api, EndpointId::SYSTEM, STEP, declare).await?;
-    tracing::warn!(host = %host.id, incident, by = ?wish.principal, "an operator declared a host \
-        powered off");
+    tracing::warn!(host = %host.id, incident, by = ?wish.principal,
+        "an operator declared a host powered off");
     let fleet = newest(&call.api);
     let view = show::incident(&fleet, fleet.incident(incident).ok_or_else(|| gone("incident"))?);
     Ok(done(StatusCode::OK, &revision(&fleet, fleet.index()).0, &view))

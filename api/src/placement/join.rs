@@ -1,11 +1,13 @@
-//! How a new machine becomes one of the cell's: it fetches the authority, which its token pins, and
-//! sends the key that it made for itself to be certified.
+//! Joining the cell. A new machine fetches the CA certificate, which its token pins, and sends a
+//! signing request for a key that it generated.
 //!
-//! Promises: a certificate is for exactly one process, which the token names or which is drawn here;
-//! none is answered before its use of the token is in the log. The machine's key never leaves it.
-//! An admin may also have a key certified for anybody, and a process renews its own certificate.
-//! Does not: keep the authority's key in memory; it is read for each that joins, so that a rotation
-//! is heeded at once.
+//! A certificate is for exactly one process, whose id comes from the token or is generated here. It
+//! is returned only after the use of the token is in the log. The private key never leaves the
+//! machine. An admin can also request a certificate for any subject, and a process can renew its
+//! own.
+//!
+//! The CA key is not kept in memory. It is read for each request, so a rotation takes effect
+//! immediately.
 
 use super::call::Call;
 use super::errors::{Kind, Problem};

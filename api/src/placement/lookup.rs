@@ -1,4 +1,4 @@
-//! What requests name, found in the fleet: by name, by id, or by what only one can be meant.
+//! Finds the objects that requests refer to: by name, by id, or by an unambiguous short form.
 
 use super::call::Call;
 use super::errors::{Kind, Problem};
@@ -164,8 +164,8 @@ pub fn volume<'a>(caller: &Caller, fleet: &'a Fleet, wanted: &str) -> Result<&'a
 
 pub fn image<'a>(fleet: &'a Fleet, owner: EndpointId, wanted: &str) -> Result<&'a Image, Problem> {
     let none =
-        || Problem::not_found(format!("no image `{wanted}`; add it with docker pull or docker \
-            load"));
+        || Problem::not_found(format!(
+            "no image `{wanted}`; add it with docker pull or docker load"));
     let digits = match reference::parse(wanted)? {
         Reference::Tag(tag) => {
             if let Some(image) = fleet.image_by_reference(owner, &tag) {

@@ -1,4 +1,4 @@
-//! Around every request: its id, its count, who asks, and the body of a problem.
+//! Middleware for every request: request id, metrics, client identity and problem bodies.
 
 use super::Api;
 use super::errors::PROBLEM_JSON;

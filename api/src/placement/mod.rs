@@ -1,15 +1,16 @@
-//! The placement API: `/v1` over HTTP, JSON in and out, and what an operator's probes ask.
+//! The `/v1` API: JSON over HTTP, and the health and metrics endpoints.
 //!
 //! ```text
 //!  table of operations ─┬─► routes    middleware (request id, metrics)
-//!                       ├─► checks    call (parameters, body held against their schemas)
-//!                       └─► document     └─► a resource's handler ─► wish, resolve ─► scheduler
+//!                       ├─► checks    call (parameters and body, validated against their schemas)
+//!                       └─► document     └─► a resource's handler ─► request, resolve ─► scheduler
 //!                                            show (fleet ─► model::view)   errors (─► problem+json)
 //! ```
-//! Promises: any replica serves any request; a read is as of a read index unless it asks for
-//! `consistency=stale`; every list is paged by opaque tokens; a query parameter or member that is
-//! not known is an error that names it. What the document says is what is checked: both are made
-//! from one table and from the views.
+//!
+//! Any replica serves any request. A read uses a read index unless it sets `consistency=stale`.
+//! Every list is paged with opaque tokens. An unknown query parameter or field is an error that
+//! names it. The OpenAPI document and the validation are generated from the same table and views,
+//! so they always agree.
 
 mod availability;
 mod backup;
@@ -148,8 +149,8 @@ impl Api {
     }
 
     async fn backup_turn(&self) -> Result<OwnedSemaphorePermit, Problem> {
-        turn_of(&self.backups, "too many backups are running; try again later, or use another \
-                                replica")
+        turn_of(&self.backups,
+            "too many backups are running; try again later, or use another replica")
             .await
     }
 }

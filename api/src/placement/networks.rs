@@ -1,4 +1,4 @@
-//! Networks: shown, as hosts' configurations name them.
+//! The external networks that the host configurations name.
 
 use super::call::Call;
 use super::errors::{Kind, Problem};
@@ -25,8 +25,8 @@ pub const OPERATIONS: &[Operation] = &[
         summary: "List the external networks that hosts reach. They have no labels.",
         parameters: &[
             LIST,
-            &[named("host", "Filter by a host that can reach \
-                             it.", "host-1"), fields(schema_of::<NetworkView>)],
+            &[named("host",
+                "Filter by a host that can reach it.", "host-1"), fields(schema_of::<NetworkView>)],
         ],
         body: None,
         answers: &[Answer {

@@ -1,6 +1,7 @@
-//! NFS exports as clients write and read them: `nfs://192.0.2.5/path?uid=1000&gid=1000&vers=4.1`.
+//! Parses and prints NFS exports: `nfs://192.0.2.5/path?uid=1000&gid=1000&vers=4.1`.
 //!
-//! Does not: look up names. Guests are told an address, and a request that is repeated must mean the same.
+//! Host names are not resolved. Guests need an address, and a retried request must have the same
+//! meaning.
 
 use berth_model::volume::NfsExport;
 use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, utf8_percent_encode};

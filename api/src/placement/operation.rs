@@ -1,7 +1,7 @@
-//! What an operation of the API is: one value that routes, checks and documents it.
+//! The description of an API operation: one value that routes, validates and documents it.
 //!
-//! Promises: there is no route without its entry in the document, and no parameter, body or answer
-//! in the document that the API does not hold to, for all three are made from this.
+//! All three are generated from this value. So every route is in the document, and the API honors
+//! every documented parameter, body and response.
 
 use super::call::Call;
 use super::errors::{Kind, Problem};
@@ -70,6 +70,7 @@ pub struct Body {
     pub example: &'static str,
 }
 
+/// One successful response of an operation.
 #[derive(Clone, Copy)]
 pub struct Answer {
     pub status: u16,

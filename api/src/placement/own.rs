@@ -1,12 +1,13 @@
-//! What a node or a scheduler may ask for with its own certificate: only things about itself.
+//! Self-service operations: a node or scheduler may use its own certificate only for requests about
+//! itself.
 //!
-//! | who | operation | if |
+//! | caller | operation | condition |
 //! |---|---|---|
-//! | both | `issueCertificate` | it renews its own |
+//! | both | `issueCertificate` | it renews its own certificate |
 //! | a node | `shutDownHost`, `getHostDrain` | the host is its own |
-//! | a scheduler | `addReplica` | the replica is itself; a number that has left the group is never taken again |
+//! | a scheduler | `addReplica` | it adds itself; a removed replica's number is never reused |
 //!
-//! To every other operation such a certificate is nobody.
+//! Every other operation treats such a certificate as unauthenticated.
 
 use super::call::Call;
 use super::errors::Problem;

@@ -1,8 +1,8 @@
-//! Pages of lists: in the order of ids, from token to token.
+//! Pagination of lists, in id order, with opaque tokens.
 //!
-//! Promises: an object that is there from the first page to the last is on exactly one of them,
-//! whatever comes and goes meanwhile. A token of another incarnation of the cell is gone; one
-//! that was cut or invented is refused. Does not: freeze a list; later pages show later states.
+//! An object that exists from the first page to the last appears on exactly one page, despite
+//! concurrent changes. A token from another incarnation of the cell has expired (410). A truncated
+//! or invented token is rejected. A list is not a snapshot: later pages show later states.
 
 use super::call::Call;
 use super::errors::{Kind, Problem};

@@ -1,4 +1,4 @@
-//! Parameters of path, query and header: what each may be, checked and documented alike.
+//! Path, query and header parameters. One definition both validates and documents each.
 
 use super::errors::Problem;
 use super::operation::SchemaOf;
@@ -15,6 +15,7 @@ pub struct Parameter {
     pub example: Option<&'static str>,
 }
 
+/// Where a parameter appears in a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Place {
     Path,
@@ -32,6 +33,7 @@ impl Place {
     }
 }
 
+/// The values that a parameter accepts.
 #[derive(Clone, Copy)]
 pub enum Shape {
     /// `true`, `false`, or nothing, which is true.
@@ -242,8 +244,8 @@ pub const CONSISTENCY: Parameter = Parameter::query(
 );
 
 pub const DRY_RUN: Parameter =
-    Parameter::query("dry_run", Shape::Truth, "Return the decision and its explanation without \
-        changing anything.");
+    Parameter::query("dry_run", Shape::Truth,
+        "Return the decision and its explanation without changing anything.");
 
 /// The longest that an answer is waited for.
 pub const WAIT_SECONDS_MAX: u64 = 300;
@@ -255,8 +257,8 @@ pub const WAIT: Parameter = Parameter::query(
      server's limit.",
 );
 
-pub const FORCE: Parameter = Parameter::query("force", Shape::Truth, "Kill the container VM if it \
-    is running.");
+pub const FORCE: Parameter = Parameter::query("force", Shape::Truth,
+    "Kill the container VM if it is running.");
 
 /// One entity tag or several, or `*`.
 const TAG: Shape = Shape::Text { least: 1, most: 1024, pattern: "^[!-~]([ -~]*[!-~])?$" };

@@ -1,5 +1,5 @@
-//! Made-up bytes against requests of `/v1`: path, query and headers; and bodies, which are held against
-//! their schemas, and read into their types where they fit, as a handler does.
+//! Fuzz tests of `/v1` requests: path, query, headers and bodies. A body that passes its schema is
+//! also deserialized into its type, as a handler does.
 
 use super::call::parameters;
 use super::page::{seal, unseal};

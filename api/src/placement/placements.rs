@@ -1,4 +1,4 @@
-//! Placements: places decided for one, a batch or a gang, and places held.
+//! Placement decisions for one request, a batch or a gang, and reservations.
 
 use super::call::Call;
 use super::clusters::gone;
@@ -218,7 +218,7 @@ async fn get(call: Call) -> Result<HttpResponse, Problem> {
     Ok(shown(&call, &reading, &etag.0, &show::reservation(fleet, held)))
 }
 
-/// How many were asked for, and how they hang together.
+/// Whether a request has one item, a batch or a gang.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Form {
     One,

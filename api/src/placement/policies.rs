@@ -163,8 +163,8 @@ fn policy(fleet: &Fleet, wanted: PolicyRequest, cpu_model: &str) -> Result<Clust
     let cpu_model = wanted.cpu_model.unwrap_or_else(|| cpu_model.to_owned());
     let is_new = cpu_model == AUTO || CpuLevel::named(&cpu_model).is_some();
     if (is_new || cpu_model.contains(',')) && fleet.feature_level() < FeatureLevel::CPU_LEVELS {
-        let detail = "cpu_model: some schedulers run an older release; use a QEMU CPU model \
-                      without flags";
+        let detail =
+            "cpu_model: some schedulers run an older release; use a QEMU CPU model without flags";
         return Err(Problem::new(Kind::NotSupported, detail).at("cpu_model"));
     }
     let default = ClusterPolicy::default();

@@ -1,5 +1,5 @@
-//! Replicas: who holds the cell's state, and how another comes in. A change goes on by itself once it
-//! has begun, and asking for the same again is harmless.
+//! Replica operations: list, add, remove, replace and transfer leadership. A started change
+//! continues in the background, and repeating a request is harmless.
 
 use super::call::Call;
 use super::errors::{Kind, Problem};
@@ -135,8 +135,8 @@ async fn transfer(call: Call) -> Result<HttpResponse, Problem> {
 }
 
 fn named(call: &Call) -> Result<u64, Problem> {
-    call.number("replica").ok_or_else(|| Problem::not_found("a replica is identified by its \
-        number"))
+    call.number("replica").ok_or_else(|| Problem::not_found(
+        "a replica is identified by its number"))
 }
 
 fn newcomer(call: &Call) -> Result<(u64, SocketAddr), Problem> {

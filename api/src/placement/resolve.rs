@@ -1,5 +1,5 @@
-//! Requests as the scheduler takes them: names looked up, defaults filled in, contradictions
-//! refused.
+//! Converts requests for the scheduler: resolves names, fills in defaults and rejects
+//! contradictions.
 
 use super::errors::{Kind, Problem};
 use super::lookup;

@@ -1,4 +1,4 @@
-//! Revoked certificates: refused by every process of the cell before their time is over.
+//! Certificate revocation. Every process of the cell rejects a revoked certificate.
 
 use super::call::Call;
 use super::errors::{Kind, Problem};

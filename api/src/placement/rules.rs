@@ -1,4 +1,4 @@
-//! Placement rules: made, shown with what breaks them, replaced, removed.
+//! Placement rule operations: create, get with violations, list, replace and remove.
 
 use super::call::Call;
 use super::clusters::gone;

@@ -1,4 +1,4 @@
-//! Tokens: made, listed, revoked. A secret is answered once, and kept nowhere.
+//! Token operations: create, list and revoke. A secret is returned once and never stored.
 
 use super::call::Call;
 use super::clusters::gone;
@@ -142,8 +142,8 @@ fn granted(wanted: &GrantView, endpoint: EndpointId) -> Result<Grant, Problem> {
             Err(_) => return contradiction("grant.host", "grant.host: not a host id"),
         },
         GrantView::JoinNode { host: Some(_), .. } => {
-            return contradiction("grant.uses", "grant.uses: must be 1 for a token that names a \
-                host");
+            return contradiction("grant.uses",
+                "grant.uses: must be 1 for a token that names a host");
         }
         GrantView::JoinScheduler { replica } => (Joiner::Replica(*replica), 1),
     };

@@ -1,4 +1,4 @@
-//! Schedules of an endpoint: snapshots or backups of its volumes, again and again.
+//! An endpoint's schedules for periodic snapshots or backups of its volumes.
 
 use super::call::Call;
 use super::clusters::gone;
@@ -26,8 +26,8 @@ const NAME: Parameter = Parameter::path(
     "nightly",
 );
 const SPARE: Parameter =
-    Parameter::path("name", bounds::NAME, "Schedule name, used as the prefix of its snapshots and \
-        backups.", "spare");
+    Parameter::path("name", bounds::NAME,
+        "Schedule name, used as the prefix of its snapshots and backups.", "spare");
 
 const ONE: Answer = Answer {
     status: 200,

@@ -1,4 +1,4 @@
-//! Stores of an endpoint: where its new volumes go, by the label that a client names.
+//! An endpoint's volume stores: where new volumes are created, selected by a label.
 
 use super::call::Call;
 use super::clusters::gone;
@@ -21,8 +21,8 @@ use std::collections::BTreeMap;
 const ENDPOINT: Parameter =
     Parameter::path("endpoint", bounds::NAME, "Name or id of an endpoint.", "default");
 const LABEL: Parameter =
-    Parameter::path("label", bounds::NAME, "Label that clients use to select the \
-        store.", "default");
+    Parameter::path("label", bounds::NAME,
+        "Label that clients use to select the store.", "default");
 const SPARE: Parameter =
     Parameter::path("label", bounds::NAME, "Label that clients use to select the store.", "spare");
 

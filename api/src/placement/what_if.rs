@@ -1,4 +1,4 @@
-//! What would become of what is on hosts that were lost or drained.
+//! Simulates where the placements on some hosts would go after a failure or a drain.
 
 use super::call::Call;
 use super::errors::{Kind, Problem};

@@ -1,4 +1,5 @@
-//! Who asks, and how: the parts that requests share, and the way of a command into the log.
+//! Request handling that all operations share: the caller, idempotency keys, command submission,
+//! conditions and response headers.
 
 use super::Api;
 use super::call::Call;
@@ -18,7 +19,7 @@ use std::time::Duration;
 /// How long a command may take to be committed.
 const SUBMIT_DEADLINE: Duration = Duration::from_secs(20);
 
-/// Who asks for a change.
+/// The context of a write request: its caller, request id and idempotency key.
 #[derive(Clone, Debug)]
 pub struct Wish {
     pub principal: Principal,
@@ -116,8 +117,8 @@ impl Wish {
         condition: Option<Condition>,
         body: CommandBody,
     ) -> Result<Accepted, Problem> {
-        tracing::debug!(request = %self.request_id, command = body.name(), "submitting an API \
-            command");
+        tracing::debug!(request = %self.request_id, command = body.name(),
+            "submitting an API command");
         let request = Request {
             principal: self.principal.clone(),
             endpoint,
@@ -186,8 +187,8 @@ pub fn seen(fleet: &Fleet, tags: &str) -> Result<Revision, Problem> {
 /// A revision that a client gave back.
 pub fn held(fleet: &Fleet, text: &str, what: &str) -> Result<Revision, Problem> {
     let unknown =
-        || Problem::new(Kind::UnknownToken, format!("{what}: this cell did not issue that \
-            revision"));
+        || Problem::new(Kind::UnknownToken, format!(
+            "{what}: this cell did not issue that revision"));
     let cell = fleet.cell().ok_or_else(unknown)?;
     Revision::parse(text, cell).map_err(|_| unknown())
 }

@@ -1,11 +1,12 @@
-//! What the owner of a container VM wants done when it or its host fails, read from its labels.
+//! The HA policy of a container VM, parsed from its labels: the response to a failure of the VM or
+//! of its host.
 //!
 //! | label | values |
 //! |---|---|
 //! | `berth.ha` | `exactly-one`, `at-least-one`, `off` |
 //! | `berth.ha.delta` | `expendable`, `kept` |
 //! | `berth.ha.isolation` | `leave`, `shut-down`, `power-off` |
-//! | `berth.ha.after` | names of containers, with commas; each may have `:started`, `:healthy` or `:30s` |
+//! | `berth.ha.after` | list of containers, each with optional `:started`, `:healthy` or `:30s` |
 //! | `berth.ha.unhealthy` | `restart`, `leave` |
 //! | `berth.ha.restarts`, `berth.ha.relocations` | 0 to 100 |
 //! | `berth.ha.move` | `live`, `cold`, `never` |
@@ -24,38 +25,39 @@ const DEPENDENCIES_MAX: usize = 16;
 const DELAY_SECONDS_MAX: u32 = 300;
 const TRIES_MAX: u32 = 100;
 
+/// The HA policy of one container VM.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Care {
     pub promise: Promise,
-    /// Whether it is started elsewhere at all. One that removes itself is not: it has ended with its host.
+    /// Whether it fails over. An auto-removed container does not: it ends with its host.
     pub fails_over: bool,
-    /// A delta that is lost with its host may be replaced by an empty one.
+    /// A delta disk that is lost with its host may be replaced by an empty one.
     pub delta_is_expendable: bool,
-    /// `None` leaves it to the cluster.
+    /// `None` uses the cluster's policy.
     pub isolation: Option<IsolationResponse>,
-    /// Where they were lost too, these come first.
+    /// Containers that restart first, if they were lost too.
     pub after: Vec<Dependency>,
     pub restarts_unhealthy: bool,
-    /// How often its restart policy starts it again on the same host before it tries another; `None` is 0, and
-    /// without `relocations` too it leaves the host to placement each time.
+    /// Restarts on the same host before the restart policy tries another. `None` means 0. If
+    /// `relocations` is also `None`, placement chooses the host each time.
     pub restarts: Option<u32>,
-    /// How many other hosts it then tries before it stays down; `None` for any number.
+    /// Number of other hosts to try before it stays stopped. `None` means no limit.
     pub relocations: Option<u32>,
     pub mobility: Mobility,
-    /// It is moved to a host that its rules prefer, once that is there again.
+    /// Whether it migrates back to a host that its rules prefer when that host returns.
     pub fails_back: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum Promise {
-    /// It is started elsewhere only when it is proved not to run any more.
+    /// Fail over only with proof that the old run has stopped.
     ExactlyOne,
-    /// It may be started elsewhere without that proof.
+    /// Fail over even without that proof.
     AtLeastOne,
 }
 
-/// How it leaves a host that is drained, or too busy.
+/// How a container VM leaves a drained or overloaded host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mobility {
     /// While it runs.
@@ -82,18 +84,18 @@ pub enum Readiness {
 }
 
 impl Care {
-    /// Labels that cannot be read count as not there: the container is older than their meaning.
+    /// Invalid labels are ignored, because the container predates their meaning.
     pub fn of(spec: &ContainerSpec) -> Care {
         Care::read(spec).unwrap_or_else(|_| Care::usual(usual_promise(spec)))
     }
 
-    /// Names the first label that is unknown, or whose value is.
+    /// Fails on the first unknown label or invalid value.
     pub fn read(spec: &ContainerSpec) -> Result<Care, Rejection> {
         let promise = match (spec.labels.get(LABEL).map(String::as_str), usual_promise(spec)) {
             (Some("exactly-one"), _) => Promise::ExactlyOne,
             (Some(value @ "at-least-one"), Promise::ExactlyOne) => {
-                let rule = "use exactly-one or off, because the container has a volume or its own \
-                            address";
+                let rule =
+                    "use exactly-one or off, because the container has a volume or its own address";
                 return Err(invalid(LABEL, value, rule));
             }
             (Some("at-least-one" | "off") | None, usual) => usual,
@@ -139,7 +141,7 @@ impl Care {
         }
     }
 
-    /// An error is what the value should be.
+    /// An error describes the accepted values.
     fn take(&mut self, name: &str, value: &str) -> Result<(), &'static str> {
         let tries = || value.parse().ok().filter(|tries| *tries <= TRIES_MAX).ok_or("0 to 100");
         match (name, value) {
@@ -174,7 +176,8 @@ impl Care {
     }
 }
 
-/// Exactly one of what would do harm twice: it has a volume, or an address that others count on.
+/// Exactly-one if a second instance would do harm: it has a volume, or an address that others rely
+/// on.
 fn usual_promise(spec: &ContainerSpec) -> Promise {
     let has_address = spec.network.attachments().is_some_and(|attachments| {
         !attachments.uplinks.is_empty() || attachments.nics.iter().any(|nic| nic.fixed)

@@ -1,4 +1,5 @@
-//! The record of one silence of one host, or of its loss of datastores: what was found, what was done, and when.
+//! Incident records. Each covers one period in which a host was unresponsive or had lost
+//! datastores: the diagnosis, the actions taken, and their times.
 
 use crate::ids::{ClusterId, ContainerId, DatastoreId, Epoch, HostId};
 use crate::revision::Incarnation;
@@ -31,28 +32,28 @@ pub struct Incident {
     pub timeline: Vec<(Timestamp, Milestone)>,
 }
 
-/// What is the matter with a host.
+/// The diagnosis of a host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum Finding {
-    /// Not known yet.
+    /// Not diagnosed yet.
     Suspect,
-    /// Its keeper lives and its node does not. Container VMs go on.
+    /// The keeper is alive, but the node is not. Container VMs keep running.
     AgentDown,
-    /// It lives, and reaches others but no leader. Container VMs go on.
+    /// The host is alive and reaches other machines, but no leader. Container VMs keep running.
     Partitioned,
-    /// It lives, and reaches nobody.
+    /// The host is alive, but reaches no other machine.
     Isolated,
-    /// Its leases have ended, or it came back without its VMs.
+    /// The host's leases have expired, or it came back without its VMs.
     Dead,
-    /// It has been silent for long, and nobody can read a lease of it.
+    /// The host has been unresponsive for a long time, and its leases are unreadable.
     Unheard,
-    /// It is connected, and has lost a datastore with disks of its runs. An incident has this finding from its
-    /// beginning to its end, or never.
+    /// The host is connected, but has lost a datastore with disks of its runs. An incident has this
+    /// diagnosis either throughout or never.
     DatastoreLost,
 }
 
-/// What another host read in a lease of the silent one.
+/// The status of the affected host's lease, as read by a witness.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Evidence {
     pub witness: HostId,
@@ -68,7 +69,7 @@ pub struct FenceNumber {
     pub count: u64,
 }
 
-/// Why fenced runs are taken to have ended.
+/// The evidence that fenced runs have stopped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Proof {
     /// The host's lease there had ended after the fence was written there. It holds for what has a disk on that
@@ -86,7 +87,7 @@ pub enum Proof {
     Reported,
 }
 
-/// A run that was on the host when it was fenced.
+/// An affected VM: a run that was on the host when the host was fenced.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Casualty {
     /// As it was then.
@@ -109,6 +110,7 @@ pub struct Casualty {
     pub is_locked_out: bool,
 }
 
+/// The recovery state of an affected VM.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Fate {
     /// It is to end, and may still run.
@@ -123,7 +125,7 @@ pub enum Fate {
     Ended,
 }
 
-/// Why a run on a lost host is left where it is.
+/// Why a run on a lost host does not fail over.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Hindrance {
     #[error("its host may still be running it")]

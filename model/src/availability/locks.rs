@@ -1,10 +1,11 @@
-//! What hosts have found out about the locks of a datastore, which keep a second writer from a disk.
+//! Results of the hosts' tests of a datastore's file locks, which keep a second writer off a disk.
 //!
 //! ```text
 //! berth.locks.<datastore>             hold, broken
 //! berth.lock-retention.<datastore>    seconds
 //! ```
-//! Both are labels that a node gives its host once it knows.
+//!
+//! A node sets both labels on its host once it has a result.
 
 use std::collections::BTreeMap;
 

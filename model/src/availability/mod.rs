@@ -1,10 +1,13 @@
-//! What becomes of container VMs whose host is lost.
+//! High availability: failover of container VMs whose host is lost.
 //!
 //! ```text
 //!  host silent ─► witnesses read its leases ─► Finding ─► Fence ─► Proof ─► started elsewhere
 //!                    (`witness`)                  └──────── `Incident` ────────┘
 //! ```
-//! An operator says how by an [`AvailabilityPolicy`] for each cluster, an owner by the labels that [`Care`] reads.
+//!
+//! An operator configures it with an [`AvailabilityPolicy`] per cluster. A container's owner
+//! configures it with the labels that [`Care`] parses. This module has only the data. The scheduler
+//! makes the decisions.
 
 mod care;
 mod incident;

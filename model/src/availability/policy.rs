@@ -1,4 +1,4 @@
-//! How a cluster meets the loss of hosts, and when and how fast it moves what runs.
+//! A cluster's availability policy: failover, migration limits and balancing.
 
 use crate::rejection::Rejection;
 use crate::units::Bytes;
@@ -8,12 +8,13 @@ use std::ops::RangeInclusive;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AvailabilityPolicy {
-    /// Off: hosts are watched and incidents recorded, but nothing is fenced or moved unless an operator asks.
+    /// If false, hosts are monitored and incidents recorded, but only an operator fences or
+    /// migrates.
     pub armed: bool,
     /// How long a host's lease on a datastore lasts without renewal. 5 to 600.
     pub lease_seconds: u32,
-    /// After so long a silence of a host whose leases nobody can read, what is at-least-one starts elsewhere.
-    /// `lease_seconds` to 86,400.
+    /// Seconds before at-least-one VMs fail over from an unresponsive host whose leases are
+    /// unreadable. `lease_seconds` to 86,400.
     pub unheard_seconds: u32,
     /// For container VMs that do not say otherwise.
     pub isolation: IsolationResponse,
@@ -30,29 +31,29 @@ pub struct AvailabilityPolicy {
     pub balancing: Balancing,
 }
 
-/// What becomes of a container VM on a host that lives and reaches nobody.
+/// The action for a container VM whose host is alive but isolated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum IsolationResponse {
-    /// It goes on there.
+    /// Leave it running.
     Leave,
-    /// It is stopped as `docker stop` would, and started elsewhere.
+    /// Stop it as `docker stop` would, and start it elsewhere.
     ShutDown,
-    /// Its power is cut, and it is started elsewhere.
+    /// Power it off, and start it elsewhere.
     PowerOff,
 }
 
-/// What becomes of the container VMs of a host that an operator is about to switch off.
+/// The action for the container VMs of a host that an operator is about to power off.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum ShutdownPolicy {
-    /// `freeze` for a reboot, else `failover`.
+    /// `freeze` for a reboot, otherwise `failover`.
     Conditional,
-    /// They are stopped, and start there again when it is back.
+    /// Stop them, and restart them on the host when it returns.
     Freeze,
-    /// They are stopped, and started elsewhere.
+    /// Stop them, and start them elsewhere.
     Failover,
-    /// They are moved while they run.
+    /// Migrate them live.
     Migrate,
 }
 
@@ -86,7 +87,7 @@ pub struct Balancing {
 #[serde(rename_all = "kebab-case")]
 pub enum BalancingMode {
     Off,
-    /// Moves are proposed; an operator makes them.
+    /// Propose migrations for an operator to start.
     Advise,
     Automatic,
 }
@@ -94,11 +95,11 @@ pub enum BalancingMode {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum BalancingGoal {
-    /// Hosts are charged alike.
+    /// Equalize the hosts' allocations.
     Reservations,
-    /// Hosts are measured to be alike busy.
+    /// Equalize the hosts' measured load.
     Use,
-    /// As few hosts as possible run anything.
+    /// Use as few hosts as possible.
     Pack,
 }
 

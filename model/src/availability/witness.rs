@@ -1,9 +1,10 @@
-//! What the leader asks hosts to look at on their datastores, and what they see. None of it is in the log: the
-//! next leader asks again.
+//! The leader's requests to watch leases on datastores, and the witnesses' observations. Neither is
+//! in the log, so a new leader sends its requests again.
 //!
-//! A host's keeper renews a lease on each datastore, then looks there for fences, and halts what is exactly-one
-//! and has a disk on a datastore before its lease there ends. A witness writes a fence, then reads the lease. So
-//! of a keeper that renews and a witness that fences, at least one sees what the other did.
+//! A host's keeper renews a lease on each datastore and then checks there for fences. Before a
+//! lease expires, the keeper halts the exactly-one VMs with a disk on that datastore. A witness
+//! writes a fence and then reads the lease. So if a keeper renews while a witness fences, at least
+//! one of them sees the other's write.
 
 use super::FenceNumber;
 use crate::Bytes;
@@ -11,7 +12,8 @@ use crate::container::NetworkMode;
 use crate::ids::{ContainerId, DatastoreId, Epoch, HostId};
 use serde::{Deserialize, Serialize};
 
-/// All that one host is to know and do; it replaces what was told before, and ends with the session.
+/// The complete lease instructions for one host. They replace earlier ones and end with the
+/// session.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Watch {
     /// How long its own leases are to last. It stays so after the session.
@@ -36,7 +38,7 @@ pub struct MachineKind {
     pub network: NetworkMode,
 }
 
-/// One lease of another host.
+/// A lease of another host that a witness watches.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Watched {
     pub host: HostId,
@@ -60,7 +62,7 @@ pub struct FencedRun {
     pub grace_seconds: u32,
 }
 
-/// What a witness has just read. It is told when it changes, and each second.
+/// A witness's latest reading of a lease. Sent on every change and once per second.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Sighting {
     pub host: HostId,
@@ -72,6 +74,7 @@ pub struct Sighting {
     pub obeyed: bool,
 }
 
+/// The status of a lease, as read by a witness.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LeaseSeen {
     /// There is none, or none whose keeper obeys fences, or it cannot be read.
@@ -84,7 +87,7 @@ pub enum LeaseSeen {
     Ended,
 }
 
-/// What a host says of itself in its leases.
+/// The connectivity that a host reports in its leases.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Standing {
     /// Its node has a leader, or has only just lost it.

@@ -1,4 +1,4 @@
-//! What planners decided, as `Place` and `Reserve` carry it. `apply` checks each item again.
+//! Planner decisions, as carried by `Place` and `Reserve`. `apply` checks each item again.
 
 use crate::explanation::Explanation;
 use crate::host::NumaNodes;

@@ -1,4 +1,5 @@
-//! What is so of every command of a kind: its name, its patience, and who can read it.
+//! Properties of each command kind: its name, whether it can wait for disk space, and its feature
+//! level.
 
 use super::CommandBody;
 use crate::feature_level::FeatureLevel;

@@ -1,10 +1,11 @@
-//! What the log carries: one envelope, one body a kind of intent or fact.
+//! Commands, the entries of the replicated log: one envelope, and one body per kind of intent or
+//! fact.
 //!
-//! | file | holds |
+//! | file | contents |
 //! |---|---|
-//! | `kind` | what is so of every command of a kind |
-//! | `object` | what commands say of an object that they make, change or remove |
-//! | `decision` | what planners decided |
+//! | `kind` | properties of each command kind |
+//! | `object` | descriptions of the objects that commands create, change or remove |
+//! | `decision` | planner decisions |
 
 mod decision;
 mod kind;

@@ -1,4 +1,5 @@
-//! What commands say of an object that they make, change or remove. `apply` checks it and adds the rest.
+//! Descriptions of the objects that commands create, change or remove. `apply` validates them and
+//! fills in the remaining fields.
 
 use crate::cluster::ClusterPolicy;
 use crate::container::ContainerSpec;

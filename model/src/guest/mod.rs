@@ -1,4 +1,5 @@
-//! Messages between a node and the agent in a container VM, over the channel of the agent port.
+//! Messages between a node and the guest agent in a container VM, over the channel of the agent
+//! port.
 //!
 //! ```text
 //!  node                                     agent (PID 1)
@@ -11,25 +12,28 @@
 //!       ◄── Exited ──────────────────────         output complete, disks unmounted
 //!       ─── PowerOff ────────────────────►        the acknowledgement
 //! ```
-//! Processes beside the main one have a conversation each, see [`crate::exec`].
 //!
-//! A machine that is made ahead gets `Rehearse` first, and is idle again when it says `Rehearsed`.
+//! Each exec process has its own message exchange, see [`crate::exec`].
 //!
-//! A node process that comes back says hello with a new endpoint and gets `Ready` with the present
-//! [`Standing`], after what its predecessor had not taken; it must take repeated news as none.
+//! A VM that is booted in advance first gets a warm-up (`Rehearse`). It is idle again once it sends
+//! `Rehearsed`.
 //!
-//! Stopping is the node's: it sends the stop signal, counts the grace and sends SIGKILL, then cuts
-//! the power. The agent has no timers of its own but one: it powers off by itself
-//! [`LINGER_SECONDS`] after an end that no node acknowledged; the exit is then found in the log's
-//! last record.
+//! A restarted node process sends a hello with a new endpoint. It receives the messages that its
+//! predecessor did not consume, then `Ready` with the current [`Standing`]. It must ignore
+//! duplicates.
 //!
-//! Output does not come this way: it is records on the log port, see `berth_wire::record`. The
-//! payload of its exit record is an encoded [`ExitStatus`].
+//! The node controls stopping: it sends the stop signal, sends SIGKILL after the grace period, and
+//! then powers the VM off. The agent has only one timer. It powers off [`LINGER_SECONDS`] after an
+//! exit that no node acknowledged, and the exit status is then in the last log record.
 //!
-//! An agent lives as long as its container, and may so be older than its node, or newer. New variants go
-//! to the end and need a new protocol number; who speaks a lower one is not told them.
+//! Container output does not use this channel. It is written as records to the log port, see
+//! `berth_wire::record`. The payload of the exit record is an encoded [`ExitStatus`].
 //!
-//! The messages stand here; what `Setup` and `SetNics` carry is in `spec` and `capabilities`.
+//! An agent lives as long as its container, so it may be older or newer than its node. New variants
+//! go at the end and need a new protocol version. They are not sent to a peer with a lower version.
+//!
+//! This file has the messages. The payloads of `Setup` and `SetNics` are in `spec` and
+//! `capabilities`.
 
 mod capabilities;
 mod spec;
@@ -70,10 +74,10 @@ pub const LOG_PORT: &str = "berth.log";
 pub const BASE_SERIAL: &str = "base";
 /// virtio-blk serial of the writable ext4 disk.
 pub const DELTA_SERIAL: &str = "delta";
-/// Hardware address of the network device of a machine that is not anybody's yet. Whoever gets it gives it
-/// an address of its own.
+/// MAC address of the network device of an unassigned VM. The container that gets the VM sets its
+/// own.
 pub const NOBODYS_MAC: [u8; 6] = [0x52, 0x54, 0x00, 0x00, 0x00, 0x00];
-/// First argument of the agent's program where it is the process of a rehearsal.
+/// First argument of the agent's executable when it runs as the warm-up process.
 pub const REHEARSAL: &str = "--rehearsal";
 
 /// How many bytes of stdin a node may have sent beyond what the process took. The first credit is
@@ -219,7 +223,7 @@ pub struct ModuleChunk {
     pub bytes: Vec<u8>,
 }
 
-/// Where the agent stands, for a node that knows nothing.
+/// The agent's state, for a node that has no prior knowledge of it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Standing {
     /// Waits for `Setup`.

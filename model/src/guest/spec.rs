@@ -1,4 +1,4 @@
-//! What an agent is told of its container: the process, its mounts and its NICs.
+//! The container description that a guest agent receives: process, mounts and NICs.
 
 use super::Capabilities;
 use crate::confinement::{Confinement, Limits, Ulimit};

@@ -1,4 +1,5 @@
-//! What switches of hosts are told: where others are, and who is on their networks. Pure.
+//! The directory that a host's switch receives: the addresses of other switches and the members of
+//! its networks. Pure.
 
 use super::subnet::{ParseError, Subnet};
 use super::{HostPort, Network};

@@ -1,21 +1,22 @@
-//! A network's policy for the addresses of container VMs that are down.
+//! A network's policy for the addresses of stopped container VMs.
 //!
-//! It stands among the network's options, so it is stored, shown and found again after a restore with
-//! them. Does not: enforce itself; the fleet does.
+//! The policy is one of the network's options, so it is stored, shown and restored with them. The
+//! fleet enforces it.
 
 use super::Network;
 use serde::{Deserialize, Serialize};
 
-/// Which addresses stay those of a container VM while it is down.
+/// Which addresses a container VM keeps while it is stopped.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema,
 )]
 #[serde(rename_all = "kebab-case")]
 pub enum KeptAddresses {
-    /// Those that were drawn for it. What a client named, another may name too and have meanwhile.
+    /// Keep auto-assigned addresses. A static address may be used by another container meanwhile.
     #[default]
     Drawn,
-    /// Also the addresses and MACs that a client named: no other is made or connected with them.
+    /// Also keep static addresses and MACs. No other container can be created or connected with
+    /// them.
     All,
 }
 

@@ -1,10 +1,11 @@
-//! Who asks the name servers that a client names for a container behind a gateway of ours. Pure.
+//! Splits a container's configured DNS servers between berth's gateway and the guest. Pure.
 //!
-//! A gateway asks from its host, where an address of the container's networks is some other
-//! machine's, and loopback the host's own. Those the guest asks itself, once the gateway has said
-//! that it cannot help.
+//! A gateway sends queries from its host. There, an address on the container's networks belongs to
+//! a different machine, and loopback is the host itself. So the guest queries those servers itself,
+//! after the gateway has failed to answer.
 //!
-//! Promises: they are asked in the client's order. Does not: say whether one may be reached.
+//! Servers are queried in the client's order. This module does not decide whether a server may be
+//! reached.
 
 use super::Network;
 use std::net::{IpAddr, Ipv4Addr};

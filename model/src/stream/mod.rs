@@ -1,13 +1,14 @@
-//! Bytes that are not facts: attach, logs, image load, signals. A replica that serves a client
-//! dials the node's stream listener; the first message asks, the answer accepts or refuses, then
-//! frames flow both ways until one side ends.
+//! Streams, for data that bypasses the log: attach, logs, image loads and signals. The replica that
+//! serves a client connects to the node's stream listener and sends a request. The node accepts or
+//! refuses it. Frames then flow in both directions until one side ends the stream.
 //!
-//! A stream that ends without `FromNode::End` was cut: the client must hear an error, never a
-//! false success.
+//! A stream that ends without `FromNode::End` was interrupted. The client must then get an error,
+//! never a false success.
 //!
-//! New requests go to the end and need a new protocol number: a node that speaks a lower one is not asked.
+//! New requests go at the end and need a new protocol version. They are not sent to a node with a
+//! lower version.
 //!
-//! What may be asked is in `request`; the frames that follow stand here.
+//! The requests are in `request`. This file has the frames that follow.
 
 mod request;
 

@@ -1,4 +1,4 @@
-//! What the first message of a stream may ask of a node, and since which version of the protocol.
+//! The requests that open a stream to a node, and the protocol version that each needs.
 
 use super::PROTOCOL_MIN;
 use crate::assignment::RunOrder;
@@ -201,6 +201,7 @@ impl StreamRequest {
     }
 }
 
+/// A request about the volumes in one folder of a datastore.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum VolumeAsk {
     /// Answered with [`super::FromNode::DiskUse`].
@@ -223,7 +224,7 @@ pub struct SavedImage {
     pub tags: Vec<String>,
 }
 
-/// Where an image is, and where it is needed.
+/// An order to transfer an image from one datastore to another.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BringOrder {
     pub image: ImageId,

@@ -1,4 +1,4 @@
-//! How a cluster meets the loss of hosts, and when and how fast it moves what runs.
+//! A cluster's availability policy: failover, migration limits and balancing.
 
 use super::endpoint::said;
 use super::{MetaView, bounds};
@@ -10,19 +10,20 @@ use serde::{Deserialize, Serialize};
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct AvailabilityView {
-    /// Of the cluster.
+    /// Id of the cluster.
     pub id: String,
     pub cluster: String,
     #[serde(flatten)]
     pub meta: MetaView,
     pub policy: AvailabilityPolicyView,
-    /// While so many hosts fell silent at once that nothing is started elsewhere.
+    /// When the brake engaged. Present while failover is paused because many hosts became
+    /// unresponsive at once.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub braked_since_ms: Option<u64>,
     pub silent_hosts: Vec<String>,
 }
 
-/// Its members are explained where they are changed.
+/// An availability policy. `AvailabilityPatch` describes the fields.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct AvailabilityPolicyView {
     pub armed: bool,
@@ -74,31 +75,31 @@ impl AvailabilityPolicyView {
     }
 }
 
-/// The body of `PATCH /v1/clusters/{cluster}/availability`: what is not said stays as it is.
+/// The body of `PATCH /v1/clusters/{cluster}/availability`. Omitted fields are unchanged.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct AvailabilityPatch {
-    /// If not, hosts are watched and incidents recorded, but nothing is fenced unless an operator
-    /// asks.
+    /// Whether failover is automatic. If false, hosts are monitored and incidents recorded, but
+    /// only an operator can fence a host.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub armed: Option<bool>,
-    /// How long a host's lease on a datastore lasts without renewal.
+    /// Time after which a host's lease on a datastore expires unless it is renewed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 5, max = 600))]
     pub lease_seconds: Option<u32>,
-    /// After so long a silence of a host whose leases nobody can read, what is at-least-one starts
-    /// elsewhere. No less than `lease_seconds`.
+    /// Seconds before at-least-one VMs fail over from an unresponsive host whose leases are
+    /// unreadable. At least `lease_seconds`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 5, max = 86_400))]
     pub unheard_seconds: Option<u32>,
-    /// For container VMs that do not say otherwise.
+    /// Isolation response for container VMs that do not set their own.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub isolation: Option<IsolationResponse>,
-    /// A host that gets a TCP answer from one of these is not isolated.
+    /// A host that gets a TCP response from one of these addresses is not isolated.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(schema_with = "bounds::isolation_addresses")]
     pub isolation_addresses: Option<Vec<String>>,
-    /// Restarts that are under way at once, for each host that is left.
+    /// Maximum concurrent restarts per surviving host.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1, max = 256))]
     pub restarts_per_host: Option<u32>,
@@ -107,10 +108,10 @@ pub struct AvailabilityPatch {
     pub restarts_per_datastore: Option<u32>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub shutdown: Option<ShutdownPolicy>,
-    /// Whether what left a host for its maintenance returns afterwards.
+    /// Whether container VMs return to a host after its maintenance.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub move_back: Option<bool>,
-    /// At once from or to one host.
+    /// Maximum concurrent migrations from or to one host.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1, max = 32))]
     pub migrations_per_host: Option<u32>,
@@ -120,11 +121,11 @@ pub struct AvailabilityPatch {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1, max = 1024))]
     pub migrations_per_cluster: Option<u32>,
-    /// A second, for each migration; null for what the network gives.
+    /// Bandwidth limit of each migration, in bytes per second. Null removes the limit.
     #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "said")]
     #[schemars(with = "Option<u64>", range(min = bounds::BANDWIDTH_MIN, max = bounds::BANDWIDTH_MAX))]
     pub migration_bandwidth_bytes: Option<Option<u64>>,
-    /// A migration that takes longer is given up.
+    /// Timeout of a migration.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 5, max = 86_400))]
     pub migration_seconds: Option<u32>,
@@ -132,15 +133,15 @@ pub struct AvailabilityPatch {
     pub balancing: Option<BalancingMode>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub balancing_goal: Option<BalancingGoal>,
-    /// 1 moves only for large gains, 5 for small ones too.
+    /// Balancing sensitivity: 1 migrates only for large gains, 5 also for small ones.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1, max = 5))]
     pub balancing_threshold: Option<u8>,
-    /// An imbalance must last so long before anything moves for it.
+    /// How long an imbalance must last before balancing starts a migration.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 0, max = 86_400))]
     pub balancing_hold_seconds: Option<u32>,
-    /// How often one container VM is moved for it in an hour.
+    /// Maximum balancing migrations of one container VM per hour.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1, max = 60))]
     pub balancing_moves_per_hour: Option<u32>,

@@ -1,5 +1,5 @@
-//! Bounds of what requests may say: the attributes of the views name them, the API's document
-//! shows them, and the API checks them.
+//! Limits on request values. The attributes of the views refer to them, the OpenAPI document shows
+//! them, and the API enforces them.
 
 use schemars::{Schema, SchemaGenerator, json_schema};
 

@@ -1,4 +1,4 @@
-//! How many more of one shape fit.
+//! Capacity queries: how many more identical requests fit.
 
 use super::{PlacementItem, bounds};
 use crate::revision::OpaqueRevision;
@@ -10,26 +10,26 @@ use serde::{Deserialize, Serialize};
 #[serde(deny_unknown_fields)]
 pub struct CapacityRequest {
     pub request: PlacementItem,
-    /// Whose it is to be; `system` if absent.
+    /// Endpoint that would own the placements. Defaults to `system`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = bounds::NAME_MAX), regex(pattern = bounds::NAME))]
     pub endpoint: Option<String>,
-    /// Count no further than this; 100,000 if absent.
+    /// Stop counting at this number. Defaults to 100,000.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1, max = bounds::CAPACITY_MAX))]
     pub most: Option<u64>,
 }
 
-/// How many more fit: all counts stop at `most`.
+/// How many more identical requests fit. Every count is capped at `most`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct CapacityView {
     pub cell: String,
     pub revision: OpaqueRevision,
     pub most: u64,
     pub now: u64,
-    /// Each cluster alone.
+    /// The count for each cluster on its own.
     pub clusters: Vec<ClusterCapacityView>,
-    /// After the worst loss of one host; absent where no host is connected.
+    /// The count after the worst single host failure. Absent if no host is connected.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub after_loss: Option<AfterLossView>,
 }
@@ -40,16 +40,16 @@ pub struct ClusterCapacityView {
     pub now: u64,
 }
 
-/// The worst loss of a single host, once what ran there was started elsewhere.
+/// The worst failure of a single host, after its container VMs have restarted elsewhere.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct AfterLossView {
     pub host: String,
-    /// How many more fit then.
+    /// How many more requests fit after the failure.
     pub fit: u64,
-    /// How many of those that ran there would have no place.
+    /// How many of the host's container VMs could not be placed.
     pub homeless: u64,
-    /// How many losses were tried; the largest hosts come first.
+    /// How many host failures were simulated. The largest hosts are tried first.
     pub tried: u64,
-    /// Whether those were all.
+    /// Whether every host failure was simulated.
     pub exact: bool,
 }

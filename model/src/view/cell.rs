@@ -1,4 +1,4 @@
-//! The cell, and the replica that answers.
+//! The cell and the responding replica.
 
 use crate::revision::OpaqueRevision;
 use schemars::JsonSchema;
@@ -11,25 +11,27 @@ pub struct CellView {
     pub revision: OpaqueRevision,
     pub incarnation: u32,
     pub replica: ReplicaView,
-    /// Container VMs by phase.
+    /// Number of container VMs by phase.
     pub container_vms: BTreeMap<String, u64>,
-    /// Places that are held.
+    /// Number of reservations.
     pub placements: u64,
     pub build: String,
-    /// Which commands its log may hold; rises once every replica runs a release that reads more.
+    /// Determines which commands the log may contain. Increases once every replica runs a release
+    /// that supports a higher level.
     pub feature_level: u16,
-    /// While a restored cell asks its hosts what runs there.
+    /// Present while a restored cell collects the running container VMs from its hosts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub roll_call: Option<RollCallView>,
 }
 
-/// Nothing is started, stopped or deleted until each host has answered or was given up.
+/// A roll call after a restore. Nothing is started, stopped or deleted until each host has
+/// responded or has been given up.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct RollCallView {
     pub since_ms: u64,
-    /// Hosts that have not answered.
+    /// Number of hosts that have not responded.
     pub awaited: u64,
-    /// Their names, at most 100.
+    /// Names of those hosts, at most 100.
     pub hosts: Vec<String>,
 }
 
@@ -45,12 +47,12 @@ pub struct ReplicaView {
     pub applied: u64,
 }
 
-/// The answer of `/readyz`.
+/// The response of `/readyz`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ReadinessView {
     pub ready: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub leader: Option<u64>,
-    /// Committed commands that are not applied here yet.
+    /// Number of committed commands that this replica has not applied yet.
     pub lag: u64,
 }

@@ -12,7 +12,7 @@ pub struct ClusterView {
     pub meta: MetaView,
     pub policy: PolicyView,
     pub hosts: u32,
-    /// Container VMs and reservations that hold a charge on its hosts.
+    /// Number of container VMs and reservations with allocations on its hosts.
     pub placed: u32,
     pub capacity: ResourcesView,
     pub charged: ResourcesView,
@@ -24,7 +24,7 @@ pub struct ClusterView {
 pub struct ClusterRequest {
     #[schemars(length(min = 1, max = bounds::NAME_MAX), regex(pattern = bounds::NAME))]
     pub name: String,
-    /// What is not said takes its default.
+    /// Omitted fields take their default.
     #[serde(default)]
     pub policy: PolicyRequest,
 }

@@ -1,4 +1,5 @@
-//! Container networks: those of the building on which an endpoint's container VMs have addresses of their own.
+//! Container networks: external networks on which an endpoint's container VMs have their own
+//! addresses.
 
 use super::bounds;
 use crate::network::{KeptAddresses, Trust};
@@ -7,26 +8,26 @@ use serde::{Deserialize, Serialize};
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ContainerNetworkView {
-    /// By which clients join it.
+    /// Network name that Docker clients use.
     pub name: String,
-    /// Network of the building, as configurations of hosts name it.
+    /// Uplink name, from `networks` in the host configuration.
     pub uplink: String,
     pub subnet: String,
     pub gateway: String,
-    /// From which addresses are given; absent if a server there gives them.
+    /// Range from which addresses are allocated. Absent with DHCP.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub range: Option<String>,
-    /// Addresses come from a server there.
+    /// Whether addresses come from a DHCP server on the network.
     pub dhcp: bool,
-    /// Name servers.
+    /// DNS servers.
     pub dns: Vec<String>,
     pub trust: Trust,
-    /// Which addresses stay those of container VMs that are down; absent if a server there gives them.
+    /// Which addresses stopped container VMs keep. Absent with DHCP.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keep_addresses: Option<KeptAddresses>,
-    /// Names of the hosts that reach it: nowhere else container VMs run that are on it.
+    /// Names of the hosts that reach the network. Attached container VMs run only on these hosts.
     pub hosts: Vec<String>,
-    /// On it, those that do not run as well.
+    /// Number of attached container VMs, including stopped ones.
     pub container_vms: u32,
 }
 
@@ -34,7 +35,7 @@ pub struct ContainerNetworkView {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ContainerNetworkRequest {
-    /// Network of the building, as configurations of hosts name it.
+    /// Uplink name, from `networks` in the host configuration.
     #[schemars(length(min = 1, max = bounds::NAME_MAX), regex(pattern = bounds::NAME))]
     pub uplink: String,
     /// IPv4, such as `10.7.0.0/24`.
@@ -42,22 +43,22 @@ pub struct ContainerNetworkRequest {
     pub subnet: String,
     #[schemars(length(max = bounds::IPV4_MAX), regex(pattern = bounds::IPV4))]
     pub gateway: String,
-    /// From which addresses are given; the whole subnet if absent.
+    /// Range from which addresses are allocated. Defaults to the whole subnet.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = bounds::SUBNET_MAX), regex(pattern = bounds::SUBNET))]
     pub range: Option<String>,
-    /// Addresses come from a server there, and from no range.
+    /// Get addresses from a DHCP server on the network instead of a range.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub dhcp: bool,
-    /// Name servers, IPv4 addresses. At least one with `dhcp`, for the server there gives addresses
-    /// alone.
+    /// IPv4 addresses of DNS servers. `dhcp` requires at least one, because only addresses are
+    /// taken from the DHCP server.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(schema_with = "bounds::dns")]
     pub dns: Vec<String>,
-    /// Who may speak with whom; `published` if absent.
+    /// Trust level: which connections are allowed. Defaults to `published`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub trust: Option<Trust>,
-    /// Which addresses stay those of container VMs that are down; `drawn` if absent. Not with `dhcp`.
+    /// Which addresses stopped container VMs keep. Defaults to `drawn`. Not allowed with `dhcp`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keep_addresses: Option<KeptAddresses>,
 }

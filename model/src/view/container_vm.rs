@@ -1,4 +1,4 @@
-//! Container VMs: how they are asked for, and where each stands.
+//! Container VMs: requests and status.
 
 use super::{
     DemandRequest, DemandView, ExplanationView, LossView, MetaView, MigrationView, PlaceView,
@@ -17,46 +17,46 @@ pub struct ContainerVmView {
     #[serde(flatten)]
     pub meta: MetaView,
     pub image: String,
-    /// As the client named it.
+    /// The image reference as the client specified it.
     pub image_reference: String,
     pub entrypoint: Vec<String>,
     pub command: Vec<String>,
     pub state: StateView,
-    /// Number of the latest start; 0 before the first.
+    /// Number of the latest start, or 0 before the first.
     pub epoch: u64,
-    /// Name of the host that it is on or was last on.
+    /// Name of its current or last host.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub host: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub datastore: Option<String>,
-    /// Positions of the host's NUMA nodes that it is bound to.
+    /// Indexes of the host's NUMA nodes that it is bound to.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub numa_nodes: Vec<u16>,
-    /// The reservation that it is made on, until it is placed there.
+    /// The reservation that it was created on. Absent once it is placed there.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reservation: Option<String>,
-    /// It is being ended for one of a higher priority.
+    /// Whether it is being preempted by a container VM with a higher priority.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub displaced: bool,
-    /// On the networks of its endpoint, also while it does not run.
+    /// Its addresses on its endpoint's networks, also while it is stopped.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub addresses: Vec<String>,
-    /// Where hosts serve it while it runs or is to run: `0.0.0.0:8080->80/tcp`.
+    /// Published ports while it is running or about to run, such as `0.0.0.0:8080->80/tcp`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ports: Vec<String>,
-    /// How it is started elsewhere when its host is lost; absent if it is not.
+    /// HA guarantee for a host failure. Absent if it does not fail over.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub promise: Option<Promise>,
-    /// As long as the incident is kept.
+    /// The last host failure that affected it. Present as long as the incident is retained.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_loss: Option<LossView>,
-    /// While it is on its way to another host.
+    /// The migration in progress, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub migration: Option<MigrationView>,
     pub demand: DemandView,
 }
 
-/// Where a container VM stands.
+/// The state of a container VM.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(tag = "phase", rename_all = "kebab-case")]
 pub enum StateView {
@@ -103,15 +103,15 @@ impl StateView {
     }
 }
 
-/// The answer of a dry run: where it would go, or why nowhere.
+/// The result of a dry run: the placement, or why there is none.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct TrialView {
     pub cell: String,
-    /// The state that it was decided on.
+    /// The revision on which the decision was based.
     pub revision: OpaqueRevision,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub place: Option<PlaceView>,
-    /// What would have to give way for it.
+    /// Container VMs and reservations that would be preempted.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub victims: Vec<VictimView>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -123,18 +123,18 @@ pub struct TrialView {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ContainerVmRequest {
-    /// Reference or id of an image that the endpoint sees; `system` sees everyone's.
+    /// Reference or id of an image of the endpoint. `system` can use the images of all endpoints.
     #[schemars(length(min = 1, max = bounds::IMAGE_MAX), regex(pattern = bounds::IMAGE))]
     pub image: String,
-    /// Made up if absent.
+    /// Generated if absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 2, max = bounds::NAME_MAX), regex(pattern = bounds::CONTAINER_NAME))]
     pub name: Option<String>,
-    /// Name of the endpoint that is to own it; `system` if absent.
+    /// Name of the owning endpoint. Defaults to `system`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = bounds::NAME_MAX), regex(pattern = bounds::NAME))]
     pub endpoint: Option<String>,
-    /// The image's own if absent.
+    /// Defaults to the image's entrypoint.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(schema_with = "bounds::words")]
     pub entrypoint: Option<Vec<String>>,
@@ -162,28 +162,28 @@ pub struct ContainerVmRequest {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 0, max = 86_400))]
     pub stop_timeout_seconds: Option<u32>,
-    /// What it needs of its place.
+    /// Resource requirements and placement constraints.
     #[serde(default)]
     pub demand: DemandRequest,
-    /// Id of a reservation that it is made on: with its host and its datastore.
+    /// Id of a reservation whose host and datastore it uses.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 44, max = 44), regex(pattern = "^reservation-[0-9a-f]{32}$"))]
     pub reservation: Option<String>,
-    /// Outbound connections if absent.
+    /// Defaults to outbound connections only.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub network: Option<NetworkKind>,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub auto_remove: bool,
-    /// What rules select by; those below `berth.ha` say what becomes of it when its host is lost.
+    /// Labels that rules select by. The labels under `berth.ha` set its HA policy.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[schemars(schema_with = "bounds::labels")]
     pub labels: BTreeMap<String, String>,
-    /// Start it once it is created.
+    /// Start it after it is created.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub start: bool,
 }
 
-/// What a container VM has of networks.
+/// The network mode of a container VM.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum NetworkKind {
@@ -191,7 +191,7 @@ pub enum NetworkKind {
     None,
     /// Outbound connections only.
     Egress,
-    /// On networks of its endpoint. Only the Docker API makes one.
+    /// Attached to networks of its endpoint. Only the Docker API creates such container VMs.
     Attached,
 }
 
@@ -199,11 +199,11 @@ pub enum NetworkKind {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct StopRequest {
-    /// Name or number; the container's own if absent.
+    /// Signal name or number. Defaults to the container's stop signal.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 16), regex(pattern = bounds::SIGNAL))]
     pub signal: Option<String>,
-    /// The container's own if absent.
+    /// Seconds before SIGKILL. Defaults to the container's stop timeout.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 0, max = 86_400))]
     pub grace_seconds: Option<u32>,

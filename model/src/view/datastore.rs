@@ -1,4 +1,4 @@
-//! Places for files.
+//! Datastores.
 
 use super::MetaView;
 use schemars::JsonSchema;
@@ -10,29 +10,31 @@ pub struct DatastoreView {
     pub name: String,
     #[serde(flatten)]
     pub meta: MetaView,
-    /// What kind of storage it is, in the operator's words; may be empty.
+    /// Storage class, as named by the operator. May be empty.
     pub class: String,
     pub capacity_bytes: u64,
     pub free_bytes: u64,
-    /// Sizes of all disks placed here, thin or not.
+    /// Total provisioned size of the disks placed here, including thin ones.
     pub charged_bytes: u64,
     /// Names of the hosts that reach it.
     pub hosts: Vec<String>,
-    /// Nothing new is placed on it.
+    /// Whether it is in maintenance, which blocks new placements.
     #[serde(default)]
     pub maintenance: bool,
-    /// Whether locks on its files `hold` across hosts or are `broken`; absent until two hosts have tried.
+    /// Whether file locks `hold` across hosts or are `broken`. Absent until two hosts have tested
+    /// them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub locks: Option<String>,
-    /// The longest that it has kept the locks of a lost host; absent until one was lost.
+    /// Longest time that it has retained the locks of a lost host. Absent until a host has been
+    /// lost.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lock_retention_seconds: Option<u32>,
-    /// How long after the loss of a host its disks can be opened elsewhere: the lease, or the retention of
-    /// locks as far as it is known, whichever is longer. Absent unless several hosts reach it.
+    /// Time from a host failure until its disks can be opened elsewhere: the lease period or the
+    /// known lock retention, whichever is longer. Absent unless several hosts reach the datastore.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recovery_seconds: Option<u32>,
-    /// What an operator should see to: hosts that cannot use it or find it slow, locks that do not hold, little
-    /// space, or more promised than may be.
+    /// A problem that needs an operator: hosts cannot use the datastore or find it slow, locks are
+    /// broken, space is low, or allocations exceed the limit.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub alarm: Option<String>,
 }
@@ -41,6 +43,6 @@ pub struct DatastoreView {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct DatastoreChange {
-    /// Nothing new is placed on a datastore in maintenance; what is there goes on.
+    /// Maintenance blocks new placements. Existing disks stay in use.
     pub maintenance: bool,
 }

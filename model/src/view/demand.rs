@@ -1,83 +1,85 @@
-//! What is asked of a place.
+//! Resource requirements and placement constraints.
 
 use super::bounds;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// What is asked of a host and of the datastore of the delta disk.
+/// Requirements on the host and on the datastore of the delta disk.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct DemandRequest {
-    /// Thousandths of a CPU; the endpoint's default if absent. The container VM has this many
-    /// virtual CPUs, rounded up.
+    /// Thousandths of a CPU. Rounded up, this is the number of virtual CPUs. Defaults to the
+    /// endpoint's setting.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1, max = bounds::CPU_MAX))]
     pub cpu_millis: Option<u64>,
-    /// The container's memory limit; the endpoint's default if absent. What is charged is the
-    /// class that holds it beside the guest's own, and the hypervisor's overhead.
+    /// The container's memory limit. Defaults to the endpoint's setting. The host allocates the
+    /// smallest memory class that fits the limit and the guest's overhead, plus the hypervisor's
+    /// overhead.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = bounds::MEMORY_MIN, max = bounds::MEMORY_MAX))]
     pub memory_bytes: Option<u64>,
-    /// The machine's whole memory, in place of a class: whole MiB.
+    /// Total VM memory, instead of a memory class. Must be a whole number of MiB.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(
         range(min = bounds::MACHINE_MEMORY_MIN, max = bounds::MEMORY_MAX),
         extend("multipleOf" = 1_048_576)
     )]
     pub machine_memory_bytes: Option<u64>,
-    /// Memory that is never overcommitted; at most the machine's whole memory.
+    /// Memory that is never overcommitted. At most the total VM memory.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 0, max = bounds::MEMORY_MAX))]
     pub memory_reservation_bytes: Option<u64>,
-    /// Weight among the container VMs of a host when cpu is short; 100 if none is named.
+    /// CPU weight relative to the host's other container VMs under contention. Defaults to 100.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1, max = 10_000))]
     pub cpu_shares: Option<u16>,
-    /// The same for memory.
+    /// Memory weight, like `cpu_shares`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1, max = 10_000))]
     pub memory_shares: Option<u16>,
-    /// Size of the delta disk. Of a container VM, the endpoint's default if absent; a placement
-    /// that names none has none.
+    /// Size of the delta disk. A container VM defaults to the endpoint's setting. A placement
+    /// defaults to no delta disk.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = bounds::DISK_MIN, max = bounds::DISK_MAX))]
     pub disk_bytes: Option<u64>,
-    /// NUMA nodes that cpu and memory are bound to.
+    /// Number of NUMA nodes that CPU and memory are bound to.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1, max = 2))]
     pub numa: Option<u8>,
-    /// Countable things of the host.
+    /// Countable host resources, by name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[schemars(schema_with = "bounds::resources")]
     pub resources: BTreeMap<String, u64>,
-    /// Labels that the host must carry.
+    /// Labels that the host must have.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[schemars(schema_with = "bounds::label_terms")]
     pub host_labels: BTreeMap<String, String>,
-    /// Labels that the delta's datastore must carry.
+    /// Labels that the delta disk's datastore must have.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[schemars(schema_with = "bounds::label_terms")]
     pub datastore_labels: BTreeMap<String, String>,
-    /// Name or id of the only cluster that will do.
+    /// Restrict placement to this cluster, by name or id.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = bounds::NAME_MAX), regex(pattern = bounds::NAME))]
     pub cluster: Option<String>,
-    /// Name or id of the only host that will do.
+    /// Restrict placement to this host, by name or id.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = bounds::NAME_MAX), regex(pattern = bounds::NAME))]
     pub host: Option<String>,
-    /// Name or id of the only datastore that will do for the delta disk.
+    /// Restrict the delta disk to this datastore, by name or id.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = bounds::NAME_MAX), regex(pattern = bounds::NAME))]
     pub datastore: Option<String>,
-    /// The higher is placed first, and may displace the lower where the cluster's policy allows.
+    /// A higher priority is placed first, and may preempt a lower one if the cluster's policy
+    /// allows it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = -1000, max = 1000))]
     pub priority: Option<i16>,
 }
 
-/// A disk beside the delta.
+/// An additional disk.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct DiskRequest {
@@ -86,17 +88,17 @@ pub struct DiskRequest {
     pub name: String,
     #[schemars(range(min = bounds::DISK_MIN, max = bounds::DISK_MAX))]
     pub size_bytes: u64,
-    /// Labels that its datastore must carry.
+    /// Labels that its datastore must have.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[schemars(schema_with = "bounds::label_terms")]
     pub labels: BTreeMap<String, String>,
-    /// Name or id of the only datastore that will do.
+    /// Restrict the disk to this datastore, by name or id.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = bounds::NAME_MAX), regex(pattern = bounds::NAME))]
     pub datastore: Option<String>,
 }
 
-/// A demand, defaults filled in.
+/// A demand with its defaults filled in.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct DemandView {
     pub cpu_millis: u64,
@@ -122,7 +124,7 @@ pub struct DemandView {
     pub disks: Vec<DiskRequest>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub networks: Vec<String>,
-    /// Names of what it is bound to.
+    /// Name of the cluster that it is restricted to. `host` and `datastore` work the same way.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]

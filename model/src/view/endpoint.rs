@@ -1,4 +1,4 @@
-//! Tenants' Docker APIs: defaults, quotas, and what they hold.
+//! Endpoints, the Docker APIs of tenants: defaults, quotas and usage.
 
 use super::{MetaView, bounds};
 use schemars::JsonSchema;
@@ -15,7 +15,7 @@ pub struct EndpointView {
     pub default_cpu_millis: u64,
     pub default_memory_bytes: u64,
     pub default_disk_bytes: u64,
-    /// Each of its container VMs has a machine that boots by itself and shares nothing with others.
+    /// Whether every container VM boots from scratch and shares nothing with other VMs.
     #[serde(default)]
     pub cold_boot: bool,
     /// See `PATCH /v1/endpoints/{endpoint}/docker`.
@@ -31,7 +31,7 @@ const fn placement_labels_default() -> bool {
     true
 }
 
-/// The most that an endpoint may hold at once; what is absent has no limit.
+/// Resource limits of an endpoint. An absent field means no limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct QuotaView {
@@ -44,13 +44,13 @@ pub struct QuotaView {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 0, max = bounds::SUM_MAX))]
     pub disk_bytes: Option<u64>,
-    /// Container VMs, stopped ones too, and reservations.
+    /// Number of container VMs, including stopped ones, and reservations.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 0, max = bounds::COUNT_MAX))]
     pub container_vms: Option<u32>,
 }
 
-/// What an endpoint holds.
+/// Current resource usage of an endpoint.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct UsageView {
     pub cpu_millis: u64,
@@ -74,15 +74,16 @@ pub struct EndpointRequest {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = bounds::DISK_MIN, max = bounds::DISK_MAX))]
     pub default_disk_bytes: Option<u64>,
-    /// Whether each of its container VMs gets a machine that boots by itself and shares nothing with
-    /// others, as label `berth.boot=cold` asks for one. Slower to start.
+    /// Whether every container VM boots from scratch and shares nothing with other VMs, as with the
+    /// label `berth.boot=cold`. Starts are slower.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cold_boot: Option<bool>,
     #[serde(default)]
     pub quota: QuotaView,
 }
 
-/// The body of `PUT /v1/endpoints/{endpoint}`: what is not said takes its default, but for `cold_boot`.
+/// The body of `PUT /v1/endpoints/{endpoint}`. Omitted fields take their default, except
+/// `cold_boot`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct EndpointSettings {
@@ -95,14 +96,14 @@ pub struct EndpointSettings {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = bounds::DISK_MIN, max = bounds::DISK_MAX))]
     pub default_disk_bytes: Option<u64>,
-    /// See `POST`; it holds for container VMs that are made from now on, and stays if it is not said.
+    /// See `POST /v1/endpoints`. Applies to container VMs created afterwards. Unchanged if omitted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cold_boot: Option<bool>,
     #[serde(default)]
     pub quota: QuotaView,
 }
 
-/// The body of `PATCH /v1/endpoints/{endpoint}`: what is not said stays as it is.
+/// The body of `PATCH /v1/endpoints/{endpoint}`. Omitted fields are unchanged.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct EndpointPatch {
@@ -115,14 +116,14 @@ pub struct EndpointPatch {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = bounds::DISK_MIN, max = bounds::DISK_MAX))]
     pub default_disk_bytes: Option<u64>,
-    /// See `POST`; it holds for container VMs that are made from now on.
+    /// See `POST /v1/endpoints`. Applies to container VMs created afterwards.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cold_boot: Option<bool>,
     #[serde(default)]
     pub quota: QuotaPatch,
 }
 
-/// The body of `PATCH /v1/endpoints/{endpoint}/docker`: an absent member keeps its value.
+/// The body of `PATCH /v1/endpoints/{endpoint}/docker`. Omitted fields are unchanged.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
@@ -133,7 +134,7 @@ pub struct DockerSettings {
     pub placement_labels: Option<bool>,
 }
 
-/// Limits to change: null takes one away, what is not said stays.
+/// Limits to change. Null removes a limit, and omitted fields are unchanged.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct QuotaPatch {
@@ -151,7 +152,7 @@ pub struct QuotaPatch {
     pub container_vms: Option<Option<u32>>,
 }
 
-/// Null is said, too.
+/// Distinguishes an explicit null from an absent field.
 pub(super) fn said<'de, T: Deserialize<'de>, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Option<Option<T>>, D::Error> {

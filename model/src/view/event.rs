@@ -1,4 +1,4 @@
-//! What happened, in the order of the log.
+//! Events, in log order.
 
 use crate::revision::OpaqueRevision;
 use schemars::JsonSchema;
@@ -10,25 +10,26 @@ pub struct EventView {
     pub revision: OpaqueRevision,
     /// Milliseconds since 1970 UTC, by the leader's clock.
     pub at_ms: u64,
-    /// Name of the endpoint whose object it is.
+    /// Name of the endpoint that owns the object.
     pub endpoint: String,
     /// `cluster`, `host`, `datastore`, `endpoint`, `image`, `container-vm`, `placement` or `rule`.
     pub kind: String,
     pub id: String,
-    /// The object's name, while it has one.
+    /// The object's name, if it still has one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
-    /// What happened: `created`, `changed`, `removed`, `state`, `refused`, `displaced`, `expired`,
-    /// `connected`, `silent`, `maintenance-began`, `maintenance-ended`, `host-found`, `host-fenced`,
-    /// `lost`, `delta-replaced`, `brake-engaged`, `brake-released`, `migration-began`, `migrated`,
-    /// `migration-failed`, `drain-began`.
+    /// Event type: `created`, `changed`, `removed`, `state`, `refused`, `displaced`, `expired`,
+    /// `connected`, `silent`, `maintenance-began`, `maintenance-ended`, `host-found`,
+    /// `host-fenced`, `lost`, `delta-replaced`, `brake-engaged`, `brake-released`,
+    /// `migration-began`, `migrated`, `migration-failed`, `drain-began`.
     pub what: String,
-    /// With `state`: the phase that a container VM came into. With `host-found`: the host's condition.
+    /// For `state`, the phase that the container VM entered. For `host-found`, the host's
+    /// condition.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub phase: Option<String>,
 }
 
-/// All that one revision changed: the data of one message of the stream.
+/// All events of one revision. This is the data of one stream message.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct RevisionView {
     pub revision: OpaqueRevision,
@@ -40,8 +41,8 @@ pub struct RevisionView {
 pub struct EventPageView {
     pub cell: String,
     pub items: Vec<EventView>,
-    /// Give it as `after` to go on.
+    /// Pass this as `after` to get the next page.
     pub after: OpaqueRevision,
-    /// Whether there are more after it already.
+    /// Whether more events are already available.
     pub more: bool,
 }

@@ -1,4 +1,4 @@
-//! Why no host will do.
+//! Explanations of why no host fits a request.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -6,14 +6,14 @@ use std::collections::BTreeMap;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ExplanationView {
-    /// One line for people.
+    /// A human-readable summary in one line.
     pub summary: String,
     pub considered: u32,
-    /// Hosts by the filter that refused them.
+    /// Number of hosts refused by each filter.
     pub refused: BTreeMap<String, u32>,
-    /// Each host's own reason, for as many hosts as were asked for.
+    /// The reason for each host, up to the requested number of hosts.
     pub hosts: Vec<HostRefusalView>,
-    /// The smallest change of the request that would let it in.
+    /// The smallest change that would make the request fit.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub relaxation: Option<String>,
 }

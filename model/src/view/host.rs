@@ -1,4 +1,4 @@
-//! Machines, as the fleet knows them.
+//! Hosts.
 
 use super::{EvidenceView, MetaView};
 use crate::host::Accelerator;
@@ -13,24 +13,24 @@ pub struct HostView {
     #[serde(flatten)]
     pub meta: MetaView,
     pub cluster: String,
-    /// `connected` or `silent`.
+    /// `connected`, or `silent` if the host is unresponsive.
     pub state: String,
     pub state_since_ms: u64,
-    /// Of a host that is connected: `connected`, `maintenance` or `datastore-lost`. Of one that is silent:
-    /// `suspect`, `agent-down`, `partitioned`, `isolated`, `dead` or `unheard`.
+    /// For a connected host: `connected`, `maintenance` or `datastore-lost`. For an unresponsive
+    /// host: `suspect`, `agent-down`, `partitioned`, `isolated`, `dead` or `unheard`.
     #[serde(default)]
     pub condition: String,
-    /// Absent for a maintenance without a drain.
+    /// Absent for maintenance without a drain.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub condition_since_ms: Option<u64>,
-    /// What others read in its leases, while it has an incident.
+    /// The status of its leases as read by witnesses, while it has an incident.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub evidence: Vec<EvidenceView>,
-    /// Number of the incident of its silence, or of its loss of a datastore.
+    /// Number of its current incident: it is unresponsive or has lost a datastore.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub incident: Option<u64>,
-    /// `strong` where a watchdog resets it if its keeper fails and it finds no locks broken, else `weak`;
-    /// absent where its node knows no fences.
+    /// `strong` if a watchdog resets the host when its keeper fails and the host has found no
+    /// broken locks, otherwise `weak`. Absent if its node does not support fencing.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fences: Option<String>,
     pub maintenance: bool,
@@ -38,26 +38,26 @@ pub struct HostView {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cpu_mismatch: Option<String>,
     pub capacity: ResourcesView,
-    /// By what is placed here.
+    /// Resources allocated to the placements on this host.
     pub charged: ResourcesView,
-    /// Memory that is reserved here; never overcommitted.
+    /// Reserved memory, which is never overcommitted.
     pub reserved_memory_bytes: u64,
-    /// Container VMs and reservations that hold a charge here.
+    /// Number of container VMs and reservations with allocations on this host.
     pub placed: u32,
     pub vm_overhead_bytes: u64,
     pub accelerator: Accelerator,
     pub datastores: Vec<String>,
     pub networks: Vec<String>,
-    /// Where it stands, outermost level first.
+    /// Fault domain path, outermost level first.
     pub domain: Vec<DomainView>,
-    /// Physical cores and hardware threads; zero where its node could not tell.
+    /// Number of physical cores; `threads` counts hardware threads. Zero if unknown.
     pub cores: u32,
     pub threads: u32,
     pub numa: Vec<NumaNodeView>,
-    /// Countable things, all of each.
+    /// Total amount of each countable resource.
     pub resources: BTreeMap<String, u64>,
     pub resources_held: BTreeMap<String, u64>,
-    /// Whether its node can weigh container VMs against each other.
+    /// Whether its node can apply CPU and memory shares.
     pub shares: bool,
     pub kernel: String,
     pub hypervisor: String,
@@ -80,10 +80,10 @@ pub struct DomainView {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct NumaNodeView {
-    /// The operating system's number.
+    /// The NUMA node's number in the operating system.
     pub id: u16,
     pub capacity: ResourcesView,
-    /// By what is bound to it.
+    /// Resources allocated to the placements that are bound to it.
     pub charged: ResourcesView,
 }
 
@@ -91,6 +91,6 @@ pub struct NumaNodeView {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct HostPatch {
-    /// Nothing new is placed on a host in maintenance.
+    /// Maintenance blocks new placements.
     pub maintenance: bool,
 }

@@ -1,4 +1,5 @@
-//! Incidents: one silence of one host or its loss of datastores, what was found, and what became of its container VMs.
+//! Incidents. Each records one period in which a host was unresponsive or had lost datastores, with
+//! the diagnosis and the affected container VMs.
 
 use crate::availability::Finding;
 use schemars::JsonSchema;
@@ -7,40 +8,41 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct IncidentView {
     pub cell: String,
-    /// From 1, in the cell.
+    /// Incident number in the cell, starting at 1.
     pub number: u64,
-    /// Its name at the time.
+    /// The host's name at the time.
     pub host: String,
     pub cluster: String,
-    /// The host is still silent, or one of its container VMs still on its way.
+    /// Whether the host is still unresponsive or one of its container VMs is still recovering.
     pub open: bool,
-    /// When the host was called silent, or told of the loss of a datastore.
+    /// When the host was declared unresponsive or reported a lost datastore.
     pub began_at_ms: u64,
-    /// When it was heard again, or removed; of a lost datastore, when nothing there waited for it any more.
+    /// When the host reconnected or was removed. For a lost datastore, when nothing on the host
+    /// depended on it any more.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ended_at_ms: Option<u64>,
     pub finding: Finding,
     pub found_at_ms: u64,
     pub evidence: Vec<EvidenceView>,
-    /// Who knows that the host is off: its fence `command`, or an `operator`.
+    /// Source of the confirmation that the host is off: its fence `command`, or an `operator`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub off: Option<String>,
-    /// What happened to the host, oldest first; the newest 64.
+    /// The last 64 milestones, oldest first.
     pub timeline: Vec<MilestoneView>,
-    /// Runs that were ordered to end.
+    /// The affected VMs: runs that were ordered to stop.
     pub casualties: Vec<CasualtyView>,
-    /// Runs that are left on the host, while it is silent or they lack a datastore.
+    /// Runs that remain on the host while it is unresponsive or they lack a datastore.
     pub left: Vec<LeftRunView>,
 }
 
-/// What another host read in a lease of the silent one.
+/// The status of the affected host's lease, as read by a witness.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct EvidenceView {
     pub witness: String,
     pub datastore: String,
     /// `missing`, `stale`, `renewed` or `ended`.
     pub lease: String,
-    /// What one that is renewed says of its host: `connected`, `partitioned`, `isolated` or
+    /// The connectivity that a renewed lease reports: `connected`, `partitioned`, `isolated` or
     /// `agent-down`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub says: Option<String>,
@@ -51,62 +53,65 @@ pub struct MilestoneView {
     pub at_ms: u64,
     /// `found`, `decided`, `fenced`, `recovered`, `returned`, `removed`, `cleared` or `silent`.
     pub what: String,
-    /// The same for people, with what belongs to it.
+    /// A human-readable description with details.
     pub summary: String,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct CasualtyView {
-    /// Of the container VM.
+    /// Id of the container VM.
     pub id: String,
     /// Its name at the time.
     pub name: String,
-    /// Of the run that was lost.
+    /// Epoch of the lost run.
     pub epoch: u64,
-    /// `fencing` while it may still run, then `queued`, `restarting`, and `restarted` or `ended`.
+    /// `fencing` while it may still be running, then `queued`, `restarting`, and finally
+    /// `restarted` or `ended`.
     pub fate: String,
-    /// When its host was called silent.
+    /// When its host was declared unresponsive.
     pub detected_at_ms: u64,
-    /// When it was ordered to end.
+    /// When it was ordered to stop.
     pub decided_at_ms: u64,
-    /// When it was known to have.
+    /// When it was confirmed to have stopped.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fenced_at_ms: Option<u64>,
-    /// How that is known: `lease-ended`, `obeyed`, `command`, `operator`, `timer` or `reported`.
+    /// How the stop was confirmed: `lease-ended`, `obeyed`, `command`, `operator`, `timer` or
+    /// `reported`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub proof: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restarted_at_ms: Option<u64>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restarted_on: Option<String>,
-    /// Why it does not run again yet, where that is known.
+    /// Why it has not restarted yet, if known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub waits: Option<String>,
-    /// Its delta was lost with the host, and replaced by an empty one.
+    /// Whether its delta disk was lost with the host and replaced by an empty one.
     pub fresh_delta: bool,
-    /// It had been given up without proof and went on until then, by its host's clock.
+    /// If it failed over without proof and the old run continued: when the old run ended, by its
+    /// host's clock.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub overlapped_until_ms: Option<u64>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct LeftRunView {
-    /// Of the container VM.
+    /// Id of the container VM.
     pub id: String,
     pub name: String,
-    /// Why it is not started elsewhere.
+    /// Why it does not fail over.
     pub reason: String,
 }
 
-/// When a container VM was last lost with its host.
+/// The last host failure that affected a container VM.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct LossView {
     pub incident: u64,
     pub host: String,
-    /// When that host was called silent.
+    /// When the host was declared unresponsive.
     pub at_ms: u64,
-    /// As in the incident.
+    /// Its `fate` in the incident.
     pub fate: String,
-    /// Its delta was lost too, and replaced by an empty one.
+    /// Whether its delta disk was lost and replaced by an empty one.
     pub fresh_delta: bool,
 }

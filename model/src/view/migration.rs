@@ -1,4 +1,4 @@
-//! Moves of container VMs: those that are asked for and made, those that empty a host, those that are advised.
+//! Migrations, host drains and balancing proposals.
 
 use super::bounds;
 use crate::availability::{BalancingGoal, BalancingMode, ShutdownPolicy};
@@ -11,11 +11,11 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct MigrationRequest {
-    /// Name or id of a host; the best that takes it if absent.
+    /// Name or id of the target host. Defaults to the best host that fits.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = bounds::NAME_MAX), regex(pattern = bounds::NAME))]
     pub to: Option<String>,
-    /// By a stop and a start.
+    /// Stop the container VM and start it on the target, instead of migrating it live.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub cold: bool,
 }
@@ -23,7 +23,7 @@ pub struct MigrationRequest {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct MigrationView {
     pub cell: String,
-    /// From 1, in the cell.
+    /// Migration number in the cell, starting at 1.
     pub number: u64,
     /// Id of the container VM.
     pub container: String,
@@ -34,31 +34,32 @@ pub struct MigrationView {
     pub to: String,
     pub manner: Manner,
     pub cause: Cause,
-    /// The same for people.
+    /// A human-readable description of the cause.
     pub reason: String,
-    /// `going` or `cancelling` while it is open; then `moved`, `failed` or `cancelled`.
+    /// `going` or `cancelling` while it is open, then `moved`, `failed` or `cancelled`.
     pub state: String,
-    /// Why it did not move, or is not to.
+    /// Why it failed or was cancelled.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub why: Option<String>,
     pub began_at_ms: u64,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ended_at_ms: Option<u64>,
-    /// Of a live one that moved: how long its guest stood still.
+    /// For a completed live migration: how long the guest was paused.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub downtime_ms: Option<u64>,
-    /// Of the same: what of its memory went from host to host.
+    /// For a completed live migration: the amount of memory transferred.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sent_bytes: Option<u64>,
-    /// Of one that is open, after its first seconds: what of its memory and its disks has yet to go.
+    /// For an open migration, after its first seconds: memory and disk data still to transfer.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub left_bytes: Option<u64>,
-    /// Of the same: all of that. Both grow by what is written meanwhile.
+    /// For an open migration: total memory and disk data. This and `left_bytes` grow as the guest
+    /// writes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub total_bytes: Option<u64>,
 }
 
-/// That of one container VM, and those of all that rules keep with it.
+/// The migrations of one container VM and of the VMs that rules keep with it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct MigrationsView {
     pub migrations: Vec<MigrationView>,
@@ -68,37 +69,37 @@ pub struct MigrationsView {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ShutdownRequest {
-    /// It will be back soon.
+    /// Whether the host reboots and returns soon.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub reboot: bool,
-    /// The cluster's if absent.
+    /// Defaults to the cluster's shutdown policy.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub policy: Option<ShutdownPolicy>,
 }
 
-/// What is left on a host; of one that is not drained, how that would go.
+/// The container VMs left on a host. For a host that is not being drained, a preview of the drain.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct HostDrainView {
     pub cell: String,
     pub revision: OpaqueRevision,
     pub host: String,
-    /// Absent while it is neither drained nor shut down.
+    /// When the drain started. Absent if the host is not being drained or shut down.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub since_ms: Option<u64>,
-    /// What is done because it is about to be switched off.
+    /// The shutdown policy in effect, if the host is about to be powered off.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub shutdown: Option<ShutdownPolicy>,
-    /// In the order in which they leave.
+    /// The remaining container VMs, in the order in which they leave.
     pub left: Vec<LeavingView>,
-    /// Names of container VMs that were stopped for its shutdown, and start there again.
+    /// Names of container VMs that were stopped for the shutdown and restart on this host.
     pub frozen: Vec<String>,
-    /// Ids of places that clients hold there. Nothing moves them.
+    /// Ids of client reservations on the host. They are never moved.
     pub placements: Vec<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct LeavingView {
-    /// Of the container VM.
+    /// Id of the container VM.
     pub id: String,
     pub name: String,
     pub state: LeavingState,
@@ -114,57 +115,58 @@ pub struct LeavingView {
 #[serde(rename_all = "kebab-case")]
 pub enum LeavingState {
     Moving,
-    /// For its turn, or for something that passes by itself.
+    /// Waiting for its turn, or for a temporary condition to clear.
     Waiting,
-    /// Its last migration did not move it; it is tried again.
+    /// Its last migration failed and will be retried.
     Failed,
-    /// It stays until somebody changes something.
+    /// Blocked until an operator changes something.
     Held,
 }
 
-/// What should move in a cluster.
+/// Balancing proposals for a cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct AdviceView {
     pub cell: String,
     pub revision: OpaqueRevision,
     pub cluster: String,
     pub mode: BalancingMode,
-    /// The cluster's; but `reservations` for `use` where the asked replica has no measurements.
+    /// The cluster's goal. `reservations` replaces `use` if the responding replica has no
+    /// measurements.
     pub goal: BalancingGoal,
-    /// Once what is under way has arrived.
+    /// The imbalance after the migrations in progress have finished.
     pub before: ImbalanceView,
-    /// Once all proposals have, too.
+    /// The imbalance after all proposals have also been applied.
     pub after: ImbalanceView,
-    /// In their order.
+    /// The proposals, in execution order.
     pub proposals: Vec<ProposalView>,
-    /// Hosts in use that could all be emptied, and switched off.
+    /// Hosts in use that could all be emptied and powered off.
     pub could_be_emptied: Vec<String>,
 }
 
-/// Standard deviations over the hosts of the share of each that is taken.
+/// Standard deviation of utilization across the hosts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ImbalanceView {
     pub cpu_millionths: u64,
     pub memory_millionths: u64,
 }
 
-/// Moves that begin together.
+/// Migrations that start together.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ProposalView {
     pub cause: Cause,
     pub reason: String,
     pub moves: Vec<ProposedMoveView>,
-    /// Numbers of the migrations that this request began for it.
+    /// Numbers of the migrations that this request started for the proposal.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub begun: Vec<u64>,
-    /// Why this request could not; those after it were not tried.
+    /// Why this request could not start the proposal. Later proposals were not tried.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub refused: Option<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ProposedMoveView {
-    /// Of the container VM.
+    /// Id of the container VM.
     pub id: String,
     pub name: String,
     pub from: String,

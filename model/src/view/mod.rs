@@ -1,12 +1,11 @@
-//! JSON resources of `/v1`, as the API gives them and the client reads them: one file a resource.
+//! The JSON resources of `/v1`, shared by the API and the client, one file per resource.
 //!
-//! Promises: names carry their unit; ids, revisions and page tokens are opaque texts; every object
-//! shows its cell and its endpoint. What a request does not know is an error, so that a misspelt
-//! wish is never ignored. Answers may gain members: readers must not refuse them. The bounds that
-//! stand in the attributes are those of the API's document, and the API holds every body against
-//! them.
+//! Field names include their unit. Ids, revisions and page tokens are opaque strings. Every object
+//! shows its cell and its endpoint. An unknown field in a request is an error, so a misspelled
+//! option is never ignored. Responses may gain fields, which readers must accept. The bounds in the
+//! attributes appear in the OpenAPI document, and the API validates every body against them.
 //!
-//! Does not: hold the rules of the API; those stand in `berth-api`.
+//! All other rules of the API are in `berth-api`.
 
 mod availability;
 pub mod bounds;
@@ -89,7 +88,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// The name of the endpoint that owns what was made through `/v1` for no other.
+/// Name of the endpoint that owns objects created through `/v1` without an endpoint.
 pub const SYSTEM_ENDPOINT: &str = "system";
 
 /// One page of a list.
@@ -97,22 +96,22 @@ pub const SYSTEM_ENDPOINT: &str = "system";
 #[schemars(rename = "{T}List")]
 pub struct ListView<T> {
     pub cell: String,
-    /// The state that the page shows.
+    /// The revision that the page shows.
     pub revision: OpaqueRevision,
     pub items: Vec<T>,
-    /// Token of the next page; absent on the last.
+    /// Token of the next page. Absent on the last page.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub next: Option<String>,
 }
 
-/// What every object shows.
+/// Metadata common to all objects.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct MetaView {
     pub cell: String,
-    /// Name of the endpoint that owns it.
+    /// Name of the owning endpoint.
     pub endpoint: String,
     pub created: OpaqueRevision,
-    /// The state that last changed it: what `If-Match` takes, in quotes.
+    /// Revision of the last change. Pass it in quotes as `If-Match`.
     pub modified: OpaqueRevision,
     /// Milliseconds since 1970 UTC.
     pub created_at_ms: u64,

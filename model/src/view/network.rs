@@ -1,4 +1,4 @@
-//! Networks that hosts reach, by the names that their configurations give.
+//! External networks, under the names from the host configurations.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

@@ -1,4 +1,4 @@
-//! What a cluster's operator decides: strategy, overcommit, reserves, admission, preemption.
+//! Cluster policy: strategy, overcommit, reserves, admission control and preemption.
 
 use super::{MetaView, bounds};
 use crate::cluster::{Cluster, Strategy};
@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 /// The policy of one cluster, as `/v1/policies` shows it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ClusterPolicyView {
-    /// Of the cluster.
+    /// Id of the cluster.
     pub id: String,
     pub cluster: String,
     #[serde(flatten)]
@@ -22,12 +22,13 @@ pub struct PolicyView {
     pub cpu_overcommit_permille: u32,
     pub memory_overcommit_permille: u32,
     pub disk_overcommit_permille: u32,
-    /// Shares of each host and datastore that nothing is charged on.
+    /// Share of each host's CPU that is never allocated. The memory and disk reserves work the same
+    /// way.
     pub cpu_reserve_permille: u32,
     pub memory_reserve_permille: u32,
     pub disk_reserve_permille: u32,
     pub admission: AdmissionView,
-    /// Whether a request may displace what has a lower priority.
+    /// Whether a request may preempt placements with a lower priority.
     pub preemption: bool,
     pub cpu_model: String,
     #[serde(default)]
@@ -67,7 +68,7 @@ impl PolicyView {
     }
 }
 
-/// A whole policy; what is not said takes its default.
+/// A complete policy. Omitted fields take their default.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct PolicyRequest {
@@ -105,32 +106,33 @@ pub struct PolicyRequest {
     pub published_ports: Option<PortHosts>,
 }
 
-/// Which capacity a cluster keeps so that it can restart what a lost host ran.
+/// Admission control: the capacity that a cluster reserves for failover.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(tag = "mode", rename_all = "kebab-case", deny_unknown_fields)]
 pub enum AdmissionView {
-    /// Nothing is kept.
+    /// No capacity is reserved.
     #[default]
     Off,
-    /// After the loss of any `count` hosts everything that ran there has a place.
+    /// After any `count` hosts fail, all their container VMs can be placed again.
     HostFailures {
         #[schemars(range(min = 1, max = 2))]
         count: u8,
     },
-    /// These shares of the cluster's cpu and memory are kept.
+    /// These shares of the cluster's CPU and memory are reserved.
     Percentage {
         #[schemars(range(min = 1, max = 900))]
         cpu_permille: u32,
         #[schemars(range(min = 1, max = 900))]
         memory_permille: u32,
     },
-    /// These hosts take nothing until another host is lost.
+    /// These hosts stay empty until another host fails.
     FailoverHosts {
-        /// Names or ids.
+        /// Host names or ids.
         #[schemars(schema_with = "bounds::some_hosts")]
         hosts: Vec<String>,
     },
-    /// Slots of this size; those of the `failures` largest hosts are kept.
+    /// Capacity is counted in slots of this size. The slots of the `failures` largest hosts are
+    /// reserved.
     Slots {
         #[schemars(range(min = 1, max = bounds::CPU_MAX))]
         cpu_millis: u64,

@@ -1,4 +1,4 @@
-//! Trouble, as RFC 9457 has it (`application/problem+json`).
+//! Errors in the format of RFC 9457 (`application/problem+json`).
 
 use super::ExplanationView;
 use schemars::JsonSchema;
@@ -6,18 +6,18 @@ use serde::{Deserialize, Serialize};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ProblemView {
-    /// `urn:berth:problem:` and the code.
+    /// `urn:berth:problem:` followed by the code.
     #[serde(rename = "type")]
     pub kind: String,
     /// The same text for every problem of this type.
     pub title: String,
     pub status: u16,
-    /// What is wrong with this request.
+    /// Description of the error in this request.
     pub detail: String,
-    /// A word for programs: `name-taken`, `no-room`.
+    /// Machine-readable code, such as `name-taken` or `no-room`.
     pub code: String,
     pub request_id: String,
-    /// Where in the body: a path of names and positions, as `demand.cpu_millis`.
+    /// Path of the offending field in the body, such as `demand.cpu_millis`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub at: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]

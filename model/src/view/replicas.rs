@@ -1,4 +1,4 @@
-//! Replicas: the schedulers that hold a cell's state together.
+//! Replicas: the schedulers that store a cell's state.
 
 use super::bounds;
 use schemars::JsonSchema;
@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 /// The replicas of a cell, as their leader sees them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ReplicasView {
-    /// Absent while there is none; then nobody can say who runs.
+    /// Absent while there is no leader. The status of the replicas is then unknown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub leader: Option<u64>,
     pub items: Vec<MemberView>,
@@ -16,16 +16,16 @@ pub struct ReplicasView {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct MemberView {
     pub id: u64,
-    /// Where it listens for the other replicas.
+    /// Address on which it listens for the other replicas.
     pub address: String,
     pub role: MemberRole,
     /// Whether the leader reaches it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub running: Option<bool>,
-    /// Committed entries of the log that it does not have yet.
+    /// Number of committed log entries that it does not have yet.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub behind: Option<u64>,
-    /// The replica that leaves as soon as this one has caught up.
+    /// The replica that is removed once this one has caught up.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replaces: Option<u64>,
 }
@@ -35,9 +35,9 @@ pub struct MemberView {
 pub enum MemberRole {
     Leader,
     Voter,
-    /// It catches up and gets its vote then.
+    /// Catching up. It becomes a voter afterwards.
     Learner,
-    /// It has a vote until the change that is under way is complete.
+    /// A voter until the membership change in progress completes.
     Leaving,
 }
 
@@ -46,7 +46,7 @@ pub enum MemberRole {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ReplicaRequest {
-    /// A number that no replica of the cell ever had.
+    /// A replica number that the cell has never used.
     #[schemars(range(min = 1, max = bounds::REPLICA_MAX))]
     pub id: u64,
     /// Its `raft.listen`, as the other replicas reach it.

@@ -1,10 +1,10 @@
-//! Certificates that count no longer, though their time is not over.
+//! Certificates that were revoked before they expire.
 
 use super::bounds;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-/// Whose certificates are revoked.
+/// The cell's certificate revocations.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct RevocationsView {
     pub cell: String,
@@ -15,13 +15,13 @@ pub struct RevocationsView {
 pub struct RevocationView {
     pub role: CertifiedRole,
     pub id: String,
-    /// Those that were issued up to then count no longer. Milliseconds since 1970 UTC.
+    /// Certificates issued up to this time are revoked. Milliseconds since 1970 UTC.
     pub issued_until_ms: u64,
-    /// When the last of them has expired by itself, and this entry goes.
+    /// When the last revoked certificate expires and this entry is removed.
     pub ends_at_ms: u64,
 }
 
-/// The body of `POST /v1/revocations`: whose certificates, and which of them.
+/// The body of `POST /v1/revocations`: a certificate subject and a cutoff time.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct RevocationRequest {
@@ -29,13 +29,13 @@ pub struct RevocationRequest {
     /// As in `berth ca issue --id`.
     #[schemars(length(min = 1, max = bounds::CERTIFIED_MAX), regex(pattern = bounds::CERTIFIED))]
     pub id: String,
-    /// Those that were issued up to then, so that a newer one stays good. Milliseconds since 1970 UTC;
-    /// until now without it, and never later.
+    /// Revoke certificates issued up to this time, so that a newer one stays valid. Milliseconds
+    /// since 1970 UTC. Defaults to now, and is never later than now.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub issued_until_ms: Option<u64>,
 }
 
-/// What a certificate says that its holder is.
+/// The role of a certificate's subject.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum CertifiedRole {

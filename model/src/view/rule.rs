@@ -1,4 +1,4 @@
-//! Placement rules: what keeps container VMs together, apart, spread out, on or off something.
+//! Placement rules: affinity, anti-affinity, spreading, and host and datastore constraints.
 
 use super::{MetaView, bounds};
 use schemars::JsonSchema;
@@ -17,30 +17,30 @@ pub struct RuleView {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub weight: Option<u16>,
     pub rule: RuleKindView,
-    /// Of one rule; of a list where it is asked for.
+    /// Present for a single rule, and in lists on request.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub status: Option<RuleStatusView>,
 }
 
-/// How a rule is kept at the moment.
+/// Current compliance with a rule.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct RuleStatusView {
-    /// Placed container VMs and reservations that it speaks of.
+    /// Number of placed container VMs and reservations that the rule applies to.
     pub subjects: u64,
     pub kept: bool,
-    /// Where it is broken: the first 100.
+    /// The first 100 violations.
     pub broken: Vec<BreachView>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct BreachView {
-    /// The host, domain, cluster or datastore; absent for those that stand in none.
+    /// The host, domain, cluster or datastore of the violation. Absent if the subjects are in none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub at: Option<String>,
     /// The value of `each`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub each: Option<String>,
-    /// Ids of those that break it there: the first 100.
+    /// Ids of the first 100 subjects that violate the rule there.
     pub who: Vec<String>,
 }
 
@@ -51,22 +51,22 @@ pub struct RuleRequest {
     /// Unique in its endpoint.
     #[schemars(length(min = 1, max = bounds::NAME_MAX), regex(pattern = bounds::NAME))]
     pub name: String,
-    /// Whose container VMs it speaks of; everyone's if absent or `system`.
+    /// Endpoint whose container VMs the rule applies to. All endpoints if absent or `system`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = bounds::NAME_MAX), regex(pattern = bounds::NAME))]
     pub endpoint: Option<String>,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[schemars(schema_with = "bounds::labels")]
     pub labels: BTreeMap<String, String>,
-    /// Which container VMs, by label: all terms must hold; without a term, all.
+    /// Label selector for container VMs. All terms must match. An empty selector matches all.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = bounds::TERMS_MAX))]
     pub select: Vec<TermView>,
-    /// Within each set of those that have one value of this label.
+    /// Apply the rule separately to each set of container VMs that share a value of this label.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = bounds::LABEL_MAX), regex(pattern = bounds::LABEL))]
     pub each: Option<String>,
-    /// Preferred, at this cost of a break; required if absent.
+    /// Makes the rule a preference, with this cost per violation. If absent, the rule is required.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1, max = 1000))]
     pub weight: Option<u16>,
@@ -89,7 +89,7 @@ pub struct RulePut {
     pub rule: RuleKindView,
 }
 
-/// One term on a label.
+/// One term of a label selector.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(tag = "op", rename_all = "kebab-case", deny_unknown_fields)]
 pub enum TermView {
@@ -107,7 +107,7 @@ pub enum TermView {
         #[schemars(schema_with = "bounds::values")]
         values: Vec<String>,
     },
-    /// Holds where the label is absent, too.
+    /// Also matches if the label is absent.
     NotIn {
         #[schemars(length(min = 1, max = bounds::LABEL_MAX), regex(pattern = bounds::LABEL))]
         label: String,
@@ -116,16 +116,16 @@ pub enum TermView {
     },
 }
 
-/// What a rule demands.
+/// The constraint of a rule. `scope` names the unit: a host, fault domain, cluster or datastore.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(tag = "kind", rename_all = "kebab-case", deny_unknown_fields)]
 pub enum RuleKindView {
-    /// All in one.
+    /// All subjects are in the same unit.
     Together {
         #[schemars(length(min = 1, max = bounds::NAME_MAX), regex(pattern = bounds::SCOPE))]
         scope: String,
     },
-    /// No two in one; with a label in `unless_same`, those that share its value may.
+    /// No two subjects share a unit, unless they have the same value of the label `unless_same`.
     Apart {
         #[schemars(length(min = 1, max = bounds::NAME_MAX), regex(pattern = bounds::SCOPE))]
         scope: String,
@@ -133,28 +133,28 @@ pub enum RuleKindView {
         #[schemars(length(min = 1, max = bounds::LABEL_MAX), regex(pattern = bounds::LABEL))]
         unless_same: Option<String>,
     },
-    /// At most `count` in one.
+    /// At most `count` subjects are in one unit.
     AtMost {
         #[schemars(length(min = 1, max = bounds::NAME_MAX), regex(pattern = bounds::SCOPE))]
         scope: String,
         #[schemars(range(min = 1, max = bounds::COUNT_MAX))]
         count: u32,
     },
-    /// The fullest holds at most `max_skew` more than the emptiest.
+    /// The fullest unit has at most `max_skew` more subjects than the emptiest.
     Spread {
         #[schemars(length(min = 1, max = bounds::NAME_MAX), regex(pattern = bounds::SCOPE))]
         scope: String,
         #[schemars(range(min = 1, max = bounds::COUNT_MAX))]
         max_skew: u32,
     },
-    /// Where one that `with` selects is placed.
+    /// Only in a unit that has a container VM selected by `with`.
     Near {
         #[schemars(length(min = 1, max = bounds::NAME_MAX), regex(pattern = bounds::SCOPE))]
         scope: String,
         #[schemars(length(max = bounds::TERMS_MAX))]
         with: Vec<TermView>,
     },
-    /// Where none that `from` selects is placed.
+    /// Only in a unit that has no container VM selected by `from`.
     Away {
         #[schemars(length(min = 1, max = bounds::NAME_MAX), regex(pattern = bounds::SCOPE))]
         scope: String,
@@ -163,11 +163,11 @@ pub enum RuleKindView {
     },
     /// Only on these hosts, or with `not` only on others.
     Hosts {
-        /// Names; without one, all.
+        /// Host names. An empty list matches all.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         #[schemars(schema_with = "bounds::any_names")]
         names: Vec<String>,
-        /// Names of clusters; without one, all.
+        /// Cluster names. An empty list matches all.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         #[schemars(schema_with = "bounds::any_names")]
         clusters: Vec<String>,
@@ -179,7 +179,7 @@ pub enum RuleKindView {
     },
     /// Disks only on these datastores, or with `not` only on others.
     Datastores {
-        /// Names or ids; without one, all.
+        /// Datastore names or ids. An empty list matches all.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         #[schemars(schema_with = "bounds::any_names")]
         names: Vec<String>,

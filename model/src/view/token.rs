@@ -1,4 +1,4 @@
-//! Tokens: who may ask the API for what, and which machines may join the cell.
+//! API tokens, join tokens and certificate requests.
 
 use super::{CertifiedRole, MetaView, bounds};
 use crate::token::Access;
@@ -6,26 +6,26 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// A token without its secret, which is shown once, to whoever made it.
+/// A token without its secret. The secret is returned only once, on creation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct TokenView {
     pub id: String,
     pub name: String,
-    /// `endpoint` is whose objects it reaches; `system` for those of the whole cell.
+    /// `endpoint` is the token's scope. `system` means the whole cell.
     #[serde(flatten)]
     pub meta: MetaView,
     pub grant: GrantView,
-    /// Milliseconds since 1970 UTC; absent where it lasts until it is revoked.
+    /// Milliseconds since 1970 UTC. Absent if it lasts until it is revoked.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expires_at_ms: Option<u64>,
 }
 
-/// The answer to `POST /v1/tokens`.
+/// The response to `POST /v1/tokens`.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct NewTokenView {
     #[serde(flatten)]
     pub token: TokenView,
-    /// What its holder shows. It is shown here and never again.
+    /// The secret that clients send. It is never returned again.
     pub secret: String,
 }
 
@@ -35,23 +35,23 @@ impl std::fmt::Debug for NewTokenView {
     }
 }
 
-/// What a token is good for.
+/// The permission that a token grants.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(tag = "kind", rename_all = "kebab-case", deny_unknown_fields)]
 pub enum GrantView {
-    /// Requests of the API.
+    /// API requests.
     Api { role: Access },
-    /// Certificates for the nodes of new hosts; or, once, for that of the host that is named.
+    /// Node certificates for new hosts, or a single one for the named host.
     JoinNode {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         #[schemars(length(min = 37, max = 37), regex(pattern = bounds::HOST_ID))]
         host: Option<String>,
-        /// Machines that may join with it.
+        /// Number of machines that may join with the token.
         #[serde(default = "once")]
         #[schemars(range(min = 1, max = bounds::USES_MAX))]
         uses: u32,
     },
-    /// A certificate for the replica of this number.
+    /// A certificate for the replica with this number.
     JoinScheduler {
         #[schemars(range(min = 1, max = u64::MAX))]
         replica: u64,
@@ -70,11 +70,11 @@ pub struct TokenRequest {
     #[schemars(length(min = 1, max = bounds::NAME_MAX), regex(pattern = bounds::NAME))]
     pub name: String,
     pub grant: GrantView,
-    /// Whose objects it reaches; those of the whole cell if absent or `system`.
+    /// Limit the token to this endpoint's objects. The whole cell if absent or `system`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = bounds::NAME_MAX), regex(pattern = bounds::NAME))]
     pub endpoint: Option<String>,
-    /// Without it, the token lasts until it is revoked.
+    /// If absent, the token lasts until it is revoked.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1, max = bounds::HOLD_MAX))]
     pub lifetime_seconds: Option<u64>,
@@ -84,10 +84,10 @@ pub struct TokenRequest {
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct JoinRequest {
-    /// A token to join with, without the digest of the authority.
+    /// A join token, without the CA digest.
     #[schemars(length(min = 103, max = 103), regex(pattern = bounds::CREDENTIAL))]
     pub token: String,
-    /// A certificate signing request in PEM. Its key is all that counts of it.
+    /// A certificate signing request in PEM. Only its key is used.
     #[schemars(length(min = 64, max = 8192), regex(pattern = bounds::SIGNING_REQUEST))]
     pub signing_request: String,
 }
@@ -98,16 +98,16 @@ impl std::fmt::Debug for JoinRequest {
     }
 }
 
-/// What a machine needs to be one of the cell's.
+/// The credentials and addresses that a machine needs to join the cell.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct JoinedView {
-    /// Who it is now: `berth://<cell>/<role>/<id>`.
+    /// Its new identity: `berth://<cell>/<role>/<id>`.
     pub identity: String,
     /// In PEM.
     pub certificate: String,
-    /// Whom it is to trust, in PEM.
+    /// The CA certificates to trust, in PEM.
     pub authorities: String,
-    /// Where nodes reach the schedulers, by replica.
+    /// Addresses at which nodes reach the schedulers, by replica.
     #[serde(default)]
     pub schedulers: BTreeMap<String, String>,
     /// Names of the cell's clusters.

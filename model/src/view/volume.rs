@@ -1,4 +1,4 @@
-//! Volumes, and the stores in which an endpoint's new ones are made.
+//! Volumes and volume stores.
 
 use super::{MetaView, VolumeJobView, VolumeSnapshotView, bounds};
 use schemars::JsonSchema;
@@ -11,42 +11,42 @@ pub struct VolumeView {
     pub name: String,
     #[serde(flatten)]
     pub meta: MetaView,
-    /// Label of the store that it was made in.
+    /// Label of the store that it was created in.
     pub store: String,
-    /// Where its files are: a folder of a datastore, or a directory of an NFS export.
+    /// Location of its files: a folder on a datastore, or a directory of an NFS export.
     pub place: String,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub datastore: Option<String>,
     /// Zero for an NFS directory.
     pub size_bytes: u64,
-    /// `planned` until it is mounted first, then `ready`; `removing` until its disk is deleted.
+    /// `planned` until it is first mounted, then `ready`. `removing` until its disk is deleted.
     pub state: String,
-    /// Name of the container VM that has its disk at the moment; the first of several readers.
+    /// Name of the container VM that its disk is attached to. With several readers, the first.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub holder: Option<String>,
-    /// Names of all container VMs that mount it, stopped ones too.
+    /// Names of all container VMs that mount it, including stopped ones.
     pub users: Vec<String>,
-    /// In its disk, the oldest first.
+    /// Snapshots in its disk, oldest first.
     #[serde(default)]
     pub snapshots: Vec<VolumeSnapshotView>,
-    /// When the last backup was begun, in RFC 3339: by store and series, as `vault/nightly`.
+    /// Start time of the last backup in RFC 3339, by store and series, such as `vault/nightly`.
     #[serde(default)]
     pub backups: BTreeMap<String, String>,
-    /// What is being done to it, or was done last.
+    /// The current or last job.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub job: Option<VolumeJobView>,
 }
 
-/// The body of `PATCH /v1/volumes/{volume}`: one of them.
+/// The body of `PATCH /v1/volumes/{volume}`. Set exactly one field.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 #[schemars(extend("oneOf" = [{"required": ["size_bytes"]}, {"required": ["labels"]}]))]
 pub struct VolumeChange {
-    /// No less than it has.
+    /// The new size, at least the current one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "u64", range(min = bounds::DISK_MIN, max = bounds::VOLUME_MAX))]
     pub size_bytes: Option<u64>,
-    /// All that it will have; those that are not in here go.
+    /// The complete new set of labels. Other labels are removed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(schema_with = "bounds::docker_labels")]
     pub labels: Option<BTreeMap<String, String>>,
@@ -56,22 +56,22 @@ pub struct VolumeChange {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct VolumeAdoption {
-    /// Whose it will be.
+    /// Endpoint that will own the volume.
     #[schemars(length(min = 1, max = bounds::NAME_MAX), regex(pattern = bounds::NAME))]
     pub endpoint: String,
-    /// Label of the store in whose folder it lies.
+    /// Label of the store whose folder contains the volume.
     #[schemars(length(min = 1, max = bounds::NAME_MAX), regex(pattern = bounds::NAME))]
     pub store: String,
-    /// Name or id that it had; all that the cell does not know if absent.
+    /// The volume's previous name or id. If absent, all volumes unknown to the cell are adopted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = bounds::NAME_MAX), regex(pattern = bounds::NAME))]
     pub volume: Option<String>,
 }
 
-/// One of `datastore`, `class` and `nfs` is there.
+/// A volume store. Exactly one of `datastore`, `class` and `nfs` is present.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct VolumeStoreView {
-    /// By which clients choose it; `default` for those that name none.
+    /// Label that clients use to select the store. `default` applies if they specify none.
     pub label: String,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub datastore: Option<String>,
@@ -81,15 +81,15 @@ pub struct VolumeStoreView {
     /// `nfs://192.0.2.5/path?uid=0&gid=0&vers=4.2`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub nfs: Option<String>,
-    /// Of the datastore's volumes.
+    /// Folder for the volumes on the datastore.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub folder: Option<String>,
-    /// Of a volume whose client names none; zero on NFS.
+    /// Default volume size. Zero on NFS.
     pub capacity_bytes: u64,
-    /// The most that its volumes may have together, snapshots included.
+    /// Limit on the total size of its volumes, including snapshots.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub quota_bytes: Option<u64>,
-    /// What they have together.
+    /// Total size of its volumes.
     #[serde(default)]
     pub used_bytes: u64,
 }
@@ -102,7 +102,7 @@ pub struct VolumeStoreView {
     {"required": ["datastore"]}, {"required": ["class"]}, {"required": ["nfs"]}
 ]))]
 pub struct VolumeStoreRequest {
-    /// Name or id.
+    /// Name or id of a datastore.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(
         with = "String",
@@ -127,15 +127,15 @@ pub struct VolumeStoreRequest {
         regex(pattern = bounds::EXPORT)
     )]
     pub nfs: Option<String>,
-    /// Of the datastore's volumes; the endpoint's name if absent.
+    /// Folder for the volumes on the datastore. Defaults to the endpoint's name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = bounds::FOLDER_MAX), regex(pattern = bounds::NAME))]
     pub folder: Option<String>,
-    /// Of a volume whose client names none; 1 GiB if absent.
+    /// Default volume size. 1 GiB if absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = bounds::DISK_MIN, max = bounds::VOLUME_MAX))]
     pub capacity_bytes: Option<u64>,
-    /// The most that its volumes may have together, snapshots included; no limit if absent.
+    /// Limit on the total size of its volumes, including snapshots. No limit if absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1, max = bounds::SUM_MAX))]
     pub quota_bytes: Option<u64>,

@@ -1,4 +1,4 @@
-//! What takes time with volumes: jobs, schedules that begin them, backups, and the drain of a datastore.
+//! Volume jobs, schedules, backups and datastore drains.
 
 use super::{TermView, bounds};
 use schemars::JsonSchema;
@@ -8,9 +8,9 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(tag = "kind", rename_all = "kebab-case", deny_unknown_fields)]
 pub enum VolumeJobRequest {
-    /// Keeps in its disk what that holds now.
+    /// Take a snapshot inside the volume's disk.
     Snapshot {
-        /// `manual-` and the time if absent.
+        /// Defaults to `manual-` followed by the time.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         #[schemars(length(min = 1, max = bounds::NAME_MAX), regex(pattern = bounds::NAME))]
         name: Option<String>,
@@ -20,16 +20,16 @@ pub enum VolumeJobRequest {
         name: String,
     },
     BackUp {
-        /// A backup store that the nodes' configuration names.
+        /// Name of a backup store from the node configuration.
         #[schemars(length(min = 1, max = bounds::NAME_MAX), regex(pattern = bounds::NAME))]
         store: String,
     },
-    /// The disk has again what it had. No container may have the volume.
+    /// Revert the disk to a snapshot. No container may be using the volume.
     Revert {
         #[schemars(length(min = 1, max = bounds::NAME_MAX), regex(pattern = bounds::NAME))]
         snapshot: String,
     },
-    /// The disk has what a backup holds. No container may have the volume.
+    /// Restore the disk from a backup. No container may be using the volume.
     Restore {
         #[schemars(length(min = 1, max = bounds::NAME_MAX), regex(pattern = bounds::NAME))]
         store: String,
@@ -37,7 +37,7 @@ pub enum VolumeJobRequest {
         #[schemars(length(min = 3, max = bounds::BACKUP_MAX), regex(pattern = bounds::BACKUP))]
         backup: String,
     },
-    /// Reads a backup, and compares it with its digests.
+    /// Read a backup and verify its digests.
     Verify {
         #[schemars(length(min = 1, max = bounds::NAME_MAX), regex(pattern = bounds::NAME))]
         store: String,
@@ -45,17 +45,18 @@ pub enum VolumeJobRequest {
         #[schemars(length(min = 3, max = bounds::BACKUP_MAX), regex(pattern = bounds::BACKUP))]
         backup: String,
     },
-    /// Deletes a backup. One that a schedule made only an operator of the cell deletes.
+    /// Delete a backup. Deleting a scheduled backup requires an operator of the cell.
     DropBackup {
         #[schemars(length(min = 1, max = bounds::NAME_MAX), regex(pattern = bounds::NAME))]
         store: String,
-        /// `volume/name`, of a volume of the same endpoint, also of one that is gone.
+        /// `volume/name`, of a volume of the same endpoint. The volume may have been removed.
         #[schemars(length(min = 3, max = bounds::BACKUP_MAX), regex(pattern = bounds::BACKUP))]
         backup: String,
     },
-    /// Takes it to another datastore, also while a container has it. For an operator of the cell.
+    /// Move the volume to another datastore, even while it is in use. Requires an operator of the
+    /// cell.
     Move {
-        /// Name or id.
+        /// Name or id of the target datastore.
         #[schemars(length(min = 1, max = bounds::NAME_MAX), regex(pattern = bounds::NAME))]
         datastore: String,
     },
@@ -68,16 +69,16 @@ pub struct VolumeSnapshotView {
     pub taken_at: String,
 }
 
-/// What is being done to a volume, or was done last.
+/// The current or last job of a volume.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct VolumeJobView {
-    /// As it was asked for; `clear` while what a move left is deleted.
+    /// The requested kind, or `clear` while the files left by a move are deleted.
     pub kind: String,
-    /// When it began, in RFC 3339; names it among the volume's jobs.
+    /// Start time in RFC 3339. It identifies the job among the volume's jobs.
     pub since: String,
     pub percent: u8,
     pub state: JobStateView,
-    /// What there is to say of one that is done.
+    /// Additional information about a finished job.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub note: Option<String>,
     /// Why it failed.
@@ -89,7 +90,7 @@ pub struct VolumeJobView {
 #[serde(rename_all = "kebab-case")]
 pub enum JobStateView {
     Going,
-    /// It is to end, and has not yet.
+    /// Cancellation was requested, but the job has not ended yet.
     Cancelled,
     Done,
     Failed,
@@ -97,20 +98,20 @@ pub enum JobStateView {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct BackupView {
-    /// `volume/name`, as a restore takes it.
+    /// `volume/name`, the form that a restore accepts.
     pub backup: String,
 }
 
-/// What is done again and again to the volumes of an endpoint.
+/// A schedule of periodic snapshots or backups of an endpoint's volumes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct VolumeScheduleView {
     pub name: String,
-    /// Which volumes, by label: all terms hold; without a term, all.
+    /// Label selector for volumes. All terms must match. An empty selector matches all.
     pub select: Vec<TermView>,
     pub every_minutes: u32,
-    /// So many snapshots or backups of it stay of each volume.
+    /// Number of snapshots or backups to retain per volume.
     pub keep: u16,
-    /// Backups go there; it makes snapshots if absent.
+    /// Backup store. If absent, the schedule takes snapshots.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub store: Option<String>,
 }
@@ -119,17 +120,17 @@ pub struct VolumeScheduleView {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct VolumeScheduleRequest {
-    /// Which volumes, by label: all terms must hold; without a term, all.
+    /// Label selector for volumes. All terms must match. An empty selector matches all.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = bounds::TERMS_MAX))]
     pub select: Vec<TermView>,
     /// Up to 366 days.
     #[schemars(range(min = 5, max = bounds::EVERY_MINUTES_MAX))]
     pub every_minutes: u32,
-    /// So many stay of each volume; of snapshots less than 64.
+    /// Number to retain per volume. For snapshots, fewer than 64.
     #[schemars(range(min = 1, max = 1000))]
     pub keep: u16,
-    /// Backups go there; it makes snapshots if absent.
+    /// Backup store. If absent, the schedule takes snapshots.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = bounds::NAME_MAX), regex(pattern = bounds::NAME))]
     pub store: Option<String>,
@@ -139,21 +140,21 @@ pub struct VolumeScheduleRequest {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct DrainRequest {
-    /// Name or id of where all volumes go; chosen for each if absent.
+    /// Name or id of the target datastore for all volumes. If absent, one is chosen per volume.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = bounds::NAME_MAX), regex(pattern = bounds::NAME))]
     pub to: Option<String>,
 }
 
-/// What lies on a datastore that is to be empty.
+/// The objects stored on a datastore that is being drained.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct DrainView {
     pub volumes: Vec<DrainedVolumeView>,
-    /// Container VMs whose own disk lies there, as `endpoint/name`.
+    /// Container VMs whose delta disk is stored there, as `endpoint/name`.
     pub container_vms: Vec<String>,
-    /// Those that no other datastore has.
+    /// Images that are on no other datastore.
     pub images: Vec<String>,
-    /// Folders of volumes that the cell does not know; they can be adopted.
+    /// Folders of volumes that are unknown to the cell. They can be adopted.
     pub unknown: Vec<String>,
 }
 
@@ -161,10 +162,10 @@ pub struct DrainView {
 pub struct DrainedVolumeView {
     /// As `endpoint/name`.
     pub volume: String,
-    /// The datastore that it is on its way to.
+    /// The datastore that it is moving to.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub to: Option<String>,
-    /// Why it is on its way to none.
+    /// Why it is not moving.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stays: Option<String>,
 }

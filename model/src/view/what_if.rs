@@ -1,4 +1,4 @@
-//! What would become of container VMs if hosts were lost or drained.
+//! Simulations of host failures and drains.
 
 use super::{ExplanationView, PlaceView, bounds};
 use crate::revision::OpaqueRevision;
@@ -10,11 +10,11 @@ use serde::{Deserialize, Serialize};
 #[serde(deny_unknown_fields)]
 #[schemars(extend("oneOf" = [{"required": ["lose"]}, {"required": ["drain"]}]))]
 pub struct WhatIfRequest {
-    /// Names or ids of hosts that are lost together.
+    /// Names or ids of hosts that fail together.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(schema_with = "bounds::some_hosts")]
     pub lose: Option<Vec<String>>,
-    /// Name or id of a host that is to be emptied.
+    /// Name or id of a host to drain.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(
         with = "String",
@@ -28,7 +28,7 @@ pub struct WhatIfRequest {
 pub struct WhatIfView {
     pub cell: String,
     pub revision: OpaqueRevision,
-    /// All that is on those hosts, in the order in which it would be placed.
+    /// The container VMs and reservations on those hosts, in placement order.
     pub moves: Vec<MoveView>,
     pub placed: u32,
     pub refused: u32,
@@ -41,7 +41,7 @@ pub struct MoveView {
     pub id: String,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
-    /// Name of the host that it is on.
+    /// Name of its current host.
     pub from: String,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub to: Option<PlaceView>,

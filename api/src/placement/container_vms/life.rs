@@ -1,4 +1,5 @@
-//! Until what was asked of a container VM is so, or cannot be, or the client's time is up.
+//! Starts container VMs and waits for lifecycle changes to complete, fail or time out. A refused
+//! request is rolled back.
 
 use crate::bringing::Bringing;
 use crate::outcome::{self, Created, Started};
@@ -17,7 +18,7 @@ const PLACE_DEADLINE: Duration = Duration::from_secs(30);
 const TAKE_BACK: &str = "take back";
 const REMOVE: &str = "remove";
 
-/// Whether it is so by now.
+/// Whether the requested state was reached before the wait ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reached {
     Yes,

@@ -1,4 +1,4 @@
-//! Container VMs: create, get, list, start, stop, delete, and where one would go.
+//! Container VM operations: create, get, list, start, stop, delete, and dry runs of placement.
 
 mod life;
 

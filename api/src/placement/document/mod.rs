@@ -1,7 +1,7 @@
-//! The OpenAPI 3.1 document, made of the table of operations and the schemas of the views.
+//! The OpenAPI 3.1 document, generated from the table of operations and the schemas of the views.
 //!
-//! Promises: it shows every operation and nothing else; each answer lists its statuses, each
-//! problem the codes that it may have; every whole number has its bounds.
+//! It contains exactly the routed operations. Each operation lists its statuses, each problem
+//! response lists its possible codes, and every integer has bounds.
 
 use super::call::Call;
 use super::errors::{Kind, PROBLEM_JSON, Problem};
@@ -352,8 +352,8 @@ fn headers(etag: bool, is_read: bool) -> Value {
     }
     if etag {
         headers["ETag"] = json!({
-            "description": "Revision of the response. Use it in If-None-Match, or in If-Match of \
-                            an update.",
+            "description":
+                "Revision of the response. Use it in If-None-Match, or in If-Match of an update.",
             "schema": {"type": "string", "pattern": r#"^"[0-9a-f]{44}"$"#},
         });
     }

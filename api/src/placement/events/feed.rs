@@ -1,4 +1,4 @@
-//! Events of a fleet after an index: filtered, shown, and kept together by revision.
+//! The fleet's events after an index: filtered, converted to views, and grouped by revision.
 
 use super::id_of;
 use crate::placement::errors::{Kind, Problem};
@@ -8,7 +8,7 @@ use berth_model::view::{EventView, RevisionView};
 use berth_model::{EndpointId, Event, Subject, What};
 use berth_scheduler::Fleet;
 
-/// What a client asks for.
+/// The events that a client requests.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Filter {
     pub owner: Option<EndpointId>,

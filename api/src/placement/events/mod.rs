@@ -1,16 +1,16 @@
-//! Events: what happened, as a page of JSON or as a stream of server-sent events.
+//! Fleet events, as a page of JSON or as a stream of server-sent events.
 //!
 //! ```text
 //!  fleet's ring of events ─► feed (what comes after a revision, revision by revision)
 //!                              ├─► page
 //!                              └─► stream ─► bounded channel ─► the client
 //! ```
-//! Promises: a stream starts after the revision that is named (`Last-Event-ID` or `after`), or now;
-//! it sends one message for each revision that changed anything that the client asks for, in
-//! order and without a gap, and a message `heartbeat` now and then while there is none, which names
-//! the revision that has been looked at. What is not kept any more is a problem (410), or a message
-//! `gone` that ends the stream. Who does not read is cut, and so is who listens to a replica that has
-//! lost the others.
+//!
+//! A stream starts after the given revision (`Last-Event-ID` or `after`), or at the current one. It
+//! sends one message per revision with matching events, in order and without gaps. While there are
+//! none, it sends periodic `heartbeat` messages with the last revision examined. An expired
+//! revision causes a 410 response, or a `gone` message that ends the stream. A stream also ends if
+//! the client stops reading or the replica loses contact with the others.
 
 mod feed;
 mod stream;
@@ -47,8 +47,8 @@ pub const OPERATIONS: &[Operation] = &[Operation {
     parameters: &[&[
         CONSISTENCY,
         Parameter::query("after", REVISION, "Return only events after this revision."),
-        Parameter::header("Last-Event-ID", REVISION, "Same as `after`. If both are set, the later \
-            one applies."),
+        Parameter::header("Last-Event-ID", REVISION,
+            "Same as `after`. If both are set, the later one applies."),
         Parameter::query(
             "limit",
             Shape::Number { least: 1, most: 1000 },

@@ -1,7 +1,8 @@
-//! A stream of server-sent events: a task that follows the fleet, and the body it feeds.
+//! A stream of server-sent events: a task that follows the fleet, and the response body that it
+//! feeds.
 //!
-//! A replica that is cut off hears of nothing any more. Its streams end, so that their clients go on at
-//! another; who asked for what this replica has stays.
+//! A partitioned replica receives no updates. It ends its streams, so their clients resume on
+//! another replica. Streams with `consistency=stale` stay open.
 
 use super::feed::{self, Filter};
 use crate::access::Caller;
@@ -107,7 +108,7 @@ struct Follower {
     sent_at: Instant,
 }
 
-/// Why a stream ends before the process does.
+/// Why a stream ends early.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Cut {
     /// The client is gone.

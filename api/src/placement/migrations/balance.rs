@@ -1,7 +1,7 @@
-//! What should move in a cluster, and the beginning of that at an operator's word.
+//! Balancing proposals for a cluster, and their start at an operator's request.
 //!
-//! Promises: proposals begin in their order, up to the first that cannot yet. Does not: wait for them, or keep the
-//! rest; who wants more asks again, and is advised anew.
+//! Proposals start in order, up to the first one that cannot start yet. The handler does not wait
+//! for them or store the rest. A further request computes new proposals.
 
 use super::begun;
 use crate::access::Need;

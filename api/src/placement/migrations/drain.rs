@@ -1,6 +1,6 @@
-//! Hosts that are to be empty: for a maintenance, or because they are about to be switched off.
+//! Host drains, for maintenance or before a power-off.
 //!
-//! Does not: wait, nor end a drain; that ends with the host's maintenance.
+//! The handlers do not wait for a drain or end it. It ends with the host's maintenance.
 
 use crate::access::Need;
 use crate::placement::call::Call;

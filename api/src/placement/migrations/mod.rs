@@ -1,6 +1,7 @@
-//! Migrations: begun, cancelled, shown and waited for. `drain` empties a host by them, `balance` evens hosts out.
+//! Migration operations: start, cancel, get, list and wait. `drain` uses migrations to empty a
+//! host, and `balance` uses them to even out load.
 //!
-//! Does not: choose a host or check a move; `berth_scheduler::mobility` and apply do.
+//! `berth_scheduler::mobility` chooses the target host, and apply validates the move.
 
 pub mod balance;
 pub mod drain;
@@ -91,7 +92,7 @@ pub const OPERATIONS: &[Operation] = &[
         id: "migrateContainerVm",
         needs: Need::Cell(Access::Operator),
         tag: "migrations",
-        summary: "Migrate a container VM, with the VMs that rules keep on the same host.",
+        summary: "Migrate a container VM, together with the VMs that rules keep with it.",
         parameters: &[&[container("mobile"), WAIT], WRITE],
         body: Some(Body { schema: schema_of::<MigrationRequest>, required: false, example: "{}" }),
         answers: &[ENDED, GOING],

@@ -1,11 +1,11 @@
-//! A body held against a compiled schema.
+//! Validates a body against a compiled schema.
 
 use super::node::Node;
 use super::walk::{Place, Seed, Trouble};
 use serde::de::DeserializeSeed as _;
 use serde_json::Value;
 
-/// Why a body is refused.
+/// Why a body is invalid.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Misfit {
     /// It is not JSON, or too deep.

@@ -1,11 +1,12 @@
-//! JSON bodies held against the schema that the API's document shows: what is documented is what
-//! is checked, for both come from one place.
+//! Validates JSON bodies against the schemas of the OpenAPI document, so the documentation and the
+//! checks have one source.
 //!
-//! Promises: a body is walked once, without being built up, before it is read into its type; the
-//! first thing that does not fit is named by its place. Depth is bounded. The part of JSON Schema
-//! that the views use is known; a schema that says more does not compile, and a test compiles all.
+//! A body is walked once, without building a tree, before it is deserialized into its type. The
+//! first violation is reported with its path. Depth is limited. Only the subset of JSON Schema that
+//! the views use is supported. A schema with other keywords fails to compile, and a test compiles
+//! all schemas.
 //!
-//! Does not: hold what spans several members; handlers do.
+//! Handlers check the constraints that span several fields.
 
 mod check;
 mod distinct;

@@ -91,7 +91,7 @@ pub struct Variants {
     pub of: Vec<(String, Node)>,
 }
 
-/// A schema that says what this module does not know.
+/// A schema that uses a feature which this module does not support.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the schema at {at}: {what}")]
 pub struct Unknown {
@@ -180,8 +180,8 @@ impl Compiler<'_> {
         depth: u32,
     ) -> Result<Vec<Property>, Unknown> {
         let Value::Object(map) = value else {
-            return Err(Unknown { at: at.to_owned(), what: "properties must be an \
-                object".to_owned() });
+            return Err(Unknown { at: at.to_owned(), what:
+                "properties must be an object".to_owned() });
         };
         let mut properties = Vec::with_capacity(map.len());
         for (name, schema) in map {

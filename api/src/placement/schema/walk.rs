@@ -16,8 +16,7 @@ pub(super) enum Place {
     Item(usize),
 }
 
-/// What did not fit, and where: filled while the walk unwinds, so that a body that fits pays
-/// nothing for it.
+/// The violation and its path. Filled in while the walk unwinds, so a valid body incurs no cost.
 #[derive(Default)]
 pub(super) struct Trouble {
     pub what: RefCell<Option<String>>,

@@ -108,17 +108,17 @@ fn milestone(fleet: &Fleet, at: Timestamp, milestone: Milestone) -> MilestoneVie
         Milestone::Proved { proof, runs } => {
             ("fenced", format!("{} ended: {}", count(runs), in_words(fleet, proof)))
         }
-        Milestone::Recovered => ("recovered", "every affected VM has restarted or stays \
-            stopped".to_owned()),
+        Milestone::Recovered => ("recovered",
+            "every affected VM has restarted or stays stopped".to_owned()),
         Milestone::Returned => ("returned", "the host reconnected".to_owned()),
         Milestone::Removed => ("removed", "the host was removed".to_owned()),
         Milestone::DatastoreLost(datastore) => {
             ("found", format!("the host has lost datastore {}", datastore_name(fleet, datastore)))
         }
-        Milestone::Cleared => ("cleared", "no VM on the host depends on a lost \
-            datastore".to_owned()),
-        Milestone::FellSilent => ("silent", "the host is unresponsive; see its next \
-            incident".to_owned()),
+        Milestone::Cleared => ("cleared",
+            "no VM on the host depends on a lost datastore".to_owned()),
+        Milestone::FellSilent => ("silent",
+            "the host is unresponsive; see its next incident".to_owned()),
     };
     MilestoneView { at_ms: at.0, what: what.to_owned(), summary }
 }

@@ -1,4 +1,4 @@
-//! The fleet's objects as JSON resources.
+//! Converts the fleet's objects to the JSON resources of `/v1`.
 
 mod container_vm;
 mod incident;

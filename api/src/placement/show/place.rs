@@ -1,4 +1,4 @@
-//! Demands, places, and the places that are held.
+//! Views of demands, placements and reservations.
 
 use super::{cluster_name, datastore_name, explanation, host_name, meta, resources};
 use berth_model::view::{

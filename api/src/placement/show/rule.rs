@@ -1,4 +1,4 @@
-//! Rules, and how they are kept.
+//! Views of rules and their violations.
 
 use super::{cluster_name, datastore_name, host_name, meta};
 use berth_model::rule::{DatastoreSelector, HostSelector, Term};

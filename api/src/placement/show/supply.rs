@@ -1,4 +1,4 @@
-//! What hosts give: hosts, datastores, networks.
+//! Views of hosts, datastores and networks.
 
 use super::incident::evidence;
 use super::{cell_name, cluster_name, host_name, meta, resources};

@@ -1,4 +1,4 @@
-//! Tokens, without what their holder shows.
+//! Views of tokens, without their secrets.
 
 use super::meta;
 use berth_model::token::Joiner;

@@ -1,4 +1,4 @@
-//! Volumes, and the stores that they are made in.
+//! Views of volumes and volume stores.
 
 use super::{datastore_name, meta, terms};
 use crate::docker::translate::time;

@@ -1,7 +1,8 @@
-//! Volumes that lie on a datastore and that the cell does not know: found by a node, and recorded.
+//! Adoption of volumes that are on a datastore but unknown to the cell. A node finds them, and the
+//! cell records them.
 //!
-//! Promises: what is adopted keeps its id, its labels and the epoch of whoever wrote it last, so that a
-//! start in another cell that still knows it is found out. Does not: touch any file.
+//! An adopted volume keeps its id, its labels and the epoch of its last writer, so a start in
+//! another cell that still knows the volume is detected. Adoption changes no file.
 
 use crate::placement::call::Call;
 use crate::placement::errors::{Kind, Problem};
@@ -73,8 +74,8 @@ fn named(mut found: Vec<Volume>, wanted: &str) -> Result<Vec<Volume>, Problem> {
         }
         several => {
             let ids = several.join(", ");
-            let detail = format!("several volumes in the store are named `{wanted}`; use an id: \
-                                  {ids}");
+            let detail = format!(
+                "several volumes in the store are named `{wanted}`; use an id: {ids}");
             Err(Problem::new(Kind::Ambiguous, detail))
         }
     }

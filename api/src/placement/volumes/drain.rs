@@ -1,7 +1,8 @@
-//! The drain of a datastore: nothing new comes there, its volumes move elsewhere, and whatever stays is told.
+//! Datastore drains: block new placements, move the volumes elsewhere, and report the objects that
+//! stay.
 //!
-//! Promises: a volume whose destination is chosen here goes where each host of before reaches it, so that no
-//! container loses a place. Does not: wait for the moves, or keep any state of its own.
+//! A destination chosen here is reachable from every host that reached the source, so no container
+//! loses a candidate host. The handler does not wait for the moves and stores no state.
 
 use super::adoption::find;
 use super::jobs::movable;

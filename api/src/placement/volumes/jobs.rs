@@ -1,7 +1,7 @@
-//! Jobs of volumes: begun and ended here, done by nodes. And the backups that some of them leave.
+//! Starts and cancels volume jobs, which nodes execute, and lists backups.
 //!
-//! Promises: what no host can do is refused with what is in the way. The fleet holds the rest against its
-//! records.
+//! A job that no host can execute is refused with the reason. The fleet validates everything else
+//! against its records.
 
 use super::adoption::{ask, is_connected};
 use super::{NAME, ONE};

@@ -1,5 +1,5 @@
-//! Volumes: shown, grown, labelled, forgotten, adopted, and what is done to them that takes time. Clients make
-//! and remove them through the Docker endpoint.
+//! Volume operations: get, list, resize, label, forget, adopt, and jobs. Clients create and remove
+//! volumes through the Docker endpoint.
 
 mod adoption;
 pub mod drain;
