@@ -1,14 +1,16 @@
-//! Images where they are needed first: copied to the datastore that a container VM is about to be made or
-//! started on, if hosts there do not reach them.
+//! Image prefetch. Before a container VM is created or started on a datastore, its image is copied
+//! there if the hosts of that datastore cannot read it.
 //!
 //! ```text
 //!  create ─► where would it go, regardless of images? ─┐
 //!  start ──► where its delta is ───────────────────────┴► can all hosts there read the image?
-//!                                             no: a node copies it ─► recorded ─► planned as ever
+//!                                             no: a node copies it ─► recorded ─► normal planning
 //! ```
-//! Promises: placement is not bound to the hosts that an image came in by. What goes wrong with a copy is
-//! logged and no more: then the container VM goes where the image is, or hears that it cannot. Does not:
-//! anything where every host reaches the image, which is the rule.
+//!
+//! Guarantees: placement is not limited to the hosts that first received an image. A failed copy is
+//! only logged. The container VM is then placed where the image is, or its placement is refused.
+//!
+//! Does not: copy anything when every host can access the image, which is the usual case.
 
 use crate::streams::Streams;
 use berth_model::command::{CommandBody, Condition, NewImage, Principal};
@@ -23,7 +25,7 @@ const SUBMIT_DEADLINE: Duration = Duration::from_secs(10);
 /// How often a record is written anew that others changed meanwhile.
 const TRIES: usize = 5;
 
-/// Who has images copied.
+/// Copies images to the datastores that need them.
 pub struct Bringing<'a> {
     pub scheduler: &'a Scheduler,
     pub streams: &'a Streams,
@@ -32,9 +34,9 @@ pub struct Bringing<'a> {
 
 #[derive(Debug, thiserror::Error)]
 enum BringError {
-    #[error("no connected host reaches datastore {0}")]
+    #[error("no connected host can access datastore {0}")]
     Unreached(DatastoreId),
-    #[error("no connected host reaches a datastore that has it")]
+    #[error("no connected host can access a datastore that has the image")]
     Unavailable,
     #[error(transparent)]
     Stream(#[from] crate::streams::StreamError),
@@ -67,7 +69,8 @@ impl Bringing<'_> {
         }
         if let Err(error) = self.copy(fleet, image, to).await {
             let image = image.id.short();
-            tracing::warn!(%error, image, datastore = %to, "an image is not copied to where it is needed");
+            tracing::warn!(%error, image, datastore = %to, "cannot prefetch the image to the \
+                 datastore");
         }
     }
 

@@ -1,11 +1,13 @@
 //! The two HTTP APIs of a scheduler: the Docker endpoint and the placement API `/v1`.
 //!
-//! Promises: what a client asks for is done or refused by name; both APIs change the fleet through
-//! [`berth_scheduler::Scheduler::submit`] alone and read it as of a read index. Neither listens
-//! beyond loopback without TLS, nor answers anybody there who shows neither token nor certificate.
+//! Guarantees: every request is either carried out or refused with a message that names the cause.
+//! Both APIs change the fleet only through [`berth_scheduler::Scheduler::submit`], and read it at a
+//! read index. Beyond loopback, both require TLS and a token or a client certificate.
 //!
-//! `docker` and `placement` are the APIs; `access` says who may ask; `outcome` says when what was asked for is so, `streams`
-//! speaks to nodes, `bringing` has them copy images to where they are needed, `listener` and `clock` are edges.
+//! `docker` and `placement` are the APIs, and `access` authenticates and authorizes callers.
+//! `outcome` waits for the result of a request. `streams` connects to nodes. `bringing` copies
+//! images to the datastores that need them. `listener` and `clock` wrap the sockets and the wall
+//! clock.
 
 mod access;
 mod bringing;

@@ -1,5 +1,5 @@
-//! Where an API listens: plain on loopback, with TLS everywhere else. Who connects with TLS has to
-//! show a token or a certificate; see `access`.
+//! The listening socket of an API: plain HTTP is allowed on loopback, and TLS is required
+//! everywhere else. A TLS client must present a token or a certificate; see `access`.
 
 use std::net::SocketAddr;
 use tokio::sync::watch;
@@ -16,17 +16,18 @@ pub struct Listener {
 /// Why an API does not serve.
 #[derive(Debug, thiserror::Error)]
 pub enum ServeError {
-    #[error("{0} is not loopback: plain HTTP is for loopback only; switch TLS on")]
+    #[error("{0} is not a loopback address, and plain HTTP is allowed on loopback only; enable \
+         TLS")]
     PlainBeyondLoopback(SocketAddr),
-    #[error("cannot listen on {address}; is the port taken?")]
+    #[error("cannot listen on {address}; check whether the port is in use")]
     Bind {
         address: SocketAddr,
         #[source]
         source: std::io::Error,
     },
-    #[error("TLS was refused")]
+    #[error("cannot set up TLS")]
     Tls(#[source] berth_wire::link::LinkError),
-    #[error("the API's table contradicts itself: {0}")]
+    #[error("the API's route table is inconsistent: {0}")]
     Table(String),
     #[error("the HTTP server failed")]
     Server(#[source] std::io::Error),

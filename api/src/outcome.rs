@@ -1,8 +1,8 @@
-//! When what was asked for is so, or cannot be, read off the fleet.
+//! Determines from the fleet whether a request has succeeded or failed.
 //!
-//! Each question is a function of a fleet that answers `None` while it is open; [`settled`] asks
-//! it of every fleet that comes. What came and went between two fleets is told by the record that
-//! it left (epoch, last exit, the departed), or owned up to as unseen.
+//! Each check is a function of a fleet that returns `None` while the outcome is open. [`settled`]
+//! evaluates it on every new fleet. A state that began and ended between two fleets is inferred
+//! from the records that it left (epoch, last exit, removed containers), or is reported as unseen.
 
 use berth_model::{
     ContainerId, ContainerVm, Epoch, Event, Exit, Explanation, HostState, Subject, VmState, What,
@@ -11,9 +11,9 @@ use berth_scheduler::Fleet;
 use std::sync::Arc;
 use tokio::sync::watch;
 
-/// No fleet will come any more: this scheduler is ending.
+/// The scheduler is shutting down, so no further fleet will be published.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("this scheduler is shutting down; ask another")]
+#[error("this scheduler is shutting down; retry on another scheduler")]
 pub struct Ending;
 
 /// Asks `question` of the newest fleet and of each that comes, until it is answered. Fleets older
@@ -34,7 +34,7 @@ pub async fn settled<T>(
     }
 }
 
-/// What became of a create.
+/// The outcome of a container create.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Created {
     Placed,
@@ -59,7 +59,7 @@ pub fn created(fleet: &Fleet, id: ContainerId) -> Option<Created> {
     }
 }
 
-/// What became of a start.
+/// The outcome of a container start.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Started {
     /// The process runs, or has run.
@@ -153,7 +153,7 @@ pub fn released(fleet: &Fleet, id: ContainerId) -> Option<()> {
     silent.then_some(())
 }
 
-/// What a wait waits for.
+/// The condition that a wait is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Awaited {
     /// The end of this run.
@@ -163,7 +163,7 @@ pub enum Awaited {
     Removal,
 }
 
-/// How it ended.
+/// The result of a wait.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum End {
     Exit(Exit),

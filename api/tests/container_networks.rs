@@ -51,8 +51,8 @@ fn an_operator_makes_one_that_clients_see_join_and_cannot_remove() {
         assert_eq!(web["DriverOpts"], json!({"berth.rate.out": "10M"}));
 
         let removed = http::delete(cell.docker, "/v1.50/networks/lan").await;
-        let text = "lan is a network of the building; whoever operates the hosts removes it: berth \
-                    network delete";
+        let text = "lan is a container network; an operator can remove it with berth network \
+             delete";
         assert_eq!((removed.status, removed.message()), (403, text.to_owned()));
         let held = http::delete(cell.api, &format!("{NETWORKS}/lan")).await;
         assert_eq!(refused(&held), (409, json!("in-use")));
@@ -135,13 +135,14 @@ fn what_a_client_cannot_have_on_one_is_refused_by_name() {
         };
         let address = json!({"IPAMConfig": {"IPv4Address": "10.7.0.9"}});
         let (status, text) = create(json!({}), address).await;
-        assert_eq!((status, text.contains("given by a server there")), (400, true), "{text}");
+        assert_eq!((status, text.contains("assigned by a DHCP server")), (400, true), "{text}");
         let ports = json!({"80/tcp": [{"HostIp": "192.0.2.11", "HostPort": "80"}]});
         let (status, text) = create(json!({"PortBindings": ports}), json!({})).await;
         assert_eq!((status, text.contains("leave 192.0.2.11 out")), (400, true), "{text}");
         let options = json!({"DriverOpts": {"parent": "eth0"}});
         let (status, text) = create(json!({}), options).await;
-        assert_eq!((status, text.contains("there are berth.rate.out")), (400, true), "{text}");
+        assert_eq!((status, text.contains("supported options: \
+             berth.rate.out")), (400, true), "{text}");
     });
 }
 
@@ -153,8 +154,8 @@ fn what_runs_where_one_is_not_reached_is_to_be_started_elsewhere() {
         cell.created("web", &["sleep"], json!({})).await;
         assert_eq!(cell.post("/containers/web/start").await.status, 204);
         let refused = cell.send("/networks/lan/connect", json!({"Container": "web"})).await;
-        let text = "the host of container web does not reach network lan; stop it, connect it, and start \
-                    it again";
+        let text = "the host of container web has no access to network lan; stop the container, \
+             connect it, and start it again";
         assert_eq!((refused.status, refused.message()), (409, text.to_owned()));
     });
 }
@@ -173,8 +174,8 @@ fn whom_no_server_gives_an_address_is_not_connected() {
         }
         cell.nodes[0].played.no_leases.store(true, Ordering::Relaxed);
         let refused = cell.send("/networks/lan/connect", json!({"Container": "web"})).await;
-        let text = "no DHCP server on network lan gave container web an address in time; it was not \
-                    connected";
+        let text = "no DHCP server on network lan gave container web an address in time; the \
+             container was not connected";
         assert_eq!((refused.status, refused.message()), (500, text.to_owned()));
         let web = cell.get("/containers/web/json").await.json();
         let networks = web["NetworkSettings"]["Networks"].as_object().unwrap();

@@ -1,6 +1,6 @@
-//! Who the process runs as: Docker's user string against the image's own passwd and group files.
+//! Resolves Docker's user string with the image's passwd and group files.
 //!
-//! Pure; the texts of failures are Docker's, which people and tools know.
+//! The resolution is pure. The error texts are Docker's, which users and tools recognize.
 
 use std::collections::BTreeMap;
 

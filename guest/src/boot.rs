@@ -1,4 +1,4 @@
-//! From the kernel's hand-over to a machine with file systems, drivers and the agent's port.
+//! Early boot: mounts file systems, loads drivers and opens the agent's port.
 
 use crate::devices::{Port, Uevents};
 use crate::power::say;
@@ -32,7 +32,7 @@ pub fn boot() -> Result<Machine, Trouble> {
     fs::write("/proc/self/oom_score_adj", "-1000")
         .during(|| "protect the agent from the OOM killer")?;
     let limit = Rlimit { current: Some(DESCRIPTORS), maximum: Some(DESCRIPTORS) };
-    setrlimit(Resource::Nofile, limit).during(|| "set the agent's own limit of open files")?;
+    setrlimit(Resource::Nofile, limit).during(|| "set the agent's open file limit")?;
     kernel_limits::lift();
     network::begin()?;
     fs::create_dir_all("/run").during(|| "make /run")?;
@@ -51,7 +51,7 @@ fn mount_kernel_file_systems() -> Result<(), Trouble> {
         ("cgroup2", "/sys/fs/cgroup", PLAIN, c"nsdelegate"),
     ];
     for (kind, target, flags, data) in mounts {
-        fs::create_dir_all(target).during(|| format!("make {target}"))?;
+        fs::create_dir_all(target).during(|| format!("create {target}"))?;
         mount(kind, target, kind, flags, data).during(|| format!("mount {target}"))?;
     }
     Ok(())
@@ -68,6 +68,6 @@ fn report_smaller_blocks() {
     if memory.totalram.saturating_mul(memory.mem_unit.into()) <= SMALL_MACHINE
         && let Err(error) = fs::write(ORDER, SMALL_BLOCKS)
     {
-        say(&format!("memory that is freed may not go back to the host: {ORDER}: {error}"));
+        say(&format!("freed memory may not be returned to the host: {ORDER}: {error}"));
     }
 }

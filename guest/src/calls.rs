@@ -1,7 +1,7 @@
-//! The few system calls that rustix does not wrap. All `unsafe` of the agent is in this file, and
-//! in [`bpf`] and [`interfaces`].
+//! The system calls that rustix does not wrap. All of the agent's `unsafe` code is in this file, in
+//! [`bpf`] and in [`interfaces`].
 //!
-//! The agent has one thread; where that matters, it is said.
+//! The agent is single-threaded. Calls that rely on this say so.
 #![expect(unsafe_code, reason = "PID 1 needs calls that no crate wraps; each says why it is sound")]
 
 pub mod bpf;

@@ -1,4 +1,4 @@
-//! What root in the container may do.
+//! Restricts the capabilities of the container's processes.
 
 use crate::trouble::{Trouble, While as _};
 use berth_model::guest::{CAPABILITY_NAMES, Capabilities};

@@ -17,7 +17,7 @@ pub const CONTAINER: &str = "/sys/fs/cgroup/container";
 /// Makes the group with the spec's limits.
 pub fn make(spec: &GuestSpec) -> Result<(), Trouble> {
     set(&format!("{ROOT}/cgroup.subtree_control"), "+cpu +cpuset +io +memory +pids")?;
-    fs::create_dir_all(CONTAINER).during(|| "make the container's cgroup")?;
+    fs::create_dir_all(CONTAINER).during(|| "create the container's cgroup")?;
     limit(&spec.limits)?;
     let group = fs::File::open(CONTAINER).during(|| "open the container's cgroup")?;
     let filter = device_rules::filter(&device_rules::requested(spec));

@@ -1,7 +1,8 @@
-//! Finding devices by what they are called, never by the order in which they came.
+//! Finds devices by identifier, never by the order in which they appeared.
 //!
-//! Disks are known by virtio-blk serial, ports by name, network interfaces by MAC. Each may appear
-//! a little after it is asked for (hot-plug); waiting is on the kernel's own announcements.
+//! Disks are identified by virtio-blk serial, ports by name, and network interfaces by MAC. A
+//! hot-plugged device may appear shortly after it is requested, so lookups wait for the kernel's
+//! uevents.
 
 use crate::clock;
 use crate::trouble::{Trouble, While as _};
@@ -30,9 +31,9 @@ impl Uevents {
             SocketFlags::CLOEXEC | SocketFlags::NONBLOCK,
             Some(netlink::KOBJECT_UEVENT),
         )
-        .during(|| "open the device announcements")?;
+        .during(|| "open the uevent socket")?;
         rustix::net::bind(&socket, &SocketAddrNetlink::new(0, 1))
-            .during(|| "listen to device announcements")?;
+            .during(|| "bind the uevent socket")?;
         Ok(Uevents(socket))
     }
 

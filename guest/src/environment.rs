@@ -1,4 +1,4 @@
-//! The process's environment: what the spec says, and Docker's defaults where it says nothing.
+//! The process's environment: the variables of the spec, with Docker's defaults for missing ones.
 
 pub const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 

@@ -1,11 +1,11 @@
-//! Whether a container is well: when it is checked next, and what its checks come to. Pure; the rules
-//! are those of Docker's engine.
+//! A container's health state: when the next check is due, and what the results add up to. This
+//! module is pure, and follows Docker Engine's rules.
 
 use berth_model::health::{CheckResult, Health, HealthCheck, HealthReport};
 
 const MS: u64 = 1_000_000;
 
-/// Times are nanoseconds since the guest booted.
+/// The health state of one container. Times are nanoseconds since the guest booted.
 pub struct Watch {
     check: HealthCheck,
     started: u64,

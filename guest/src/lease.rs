@@ -1,11 +1,13 @@
-//! Keeps an address that a DHCP server lent to one of the container's NICs.
+//! Renews the DHCP lease of one of the container's NICs.
 //!
 //! ```text
-//!  half of its time is over ──► asks the server ───────┬─► Ack: the time begins anew
-//!  an eighth of it is left ───► asks whoever is there ─┴─► Nak, or silence to the end: it is gone
+//!  half of the lease is over ─► ask its server ────────┬─► Ack: the lease is renewed
+//!  an eighth of it is left ───► ask any server ────────┴─► Nak, or no reply until expiry: it is lost
 //! ```
-//! Promises: needs no node, and never blocks. Does not: get an address, for the node has that from
-//! the server before the guest uses it.
+//!
+//! Guarantees: renewal needs no node, and never blocks.
+//!
+//! Does not: acquire the lease. The node does that before the guest uses the address.
 
 use crate::calls::interfaces::bind_to_interface;
 use crate::trouble::{Trouble, While as _};
@@ -59,7 +61,7 @@ struct Ports {
     server: u16,
 }
 
-/// What a server says of the address.
+/// A DHCP server's reply about the address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Answer {
     /// It is lent again.
@@ -67,7 +69,7 @@ enum Answer {
     Refused,
 }
 
-/// What became of the address.
+/// The outcome of a renewal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fate {
     Held,

@@ -1,14 +1,16 @@
-//! The agent inside a container VM: PID 1 of the initramfs.
+//! The guest agent: PID 1 of the initramfs in every container VM.
 //!
-//! The story, in the order of the modules: [`boot`] mounts the kernel's file systems and loads
-//! modules; [`devices`] finds the agent's port by name; then [`agent`] obeys the node: on `Setup` it
-//! mounts the disks ([`root`], [`volumes`]), sets up [`network`] and [`cgroup`], starts the process
-//! ([`container`]), carries its output into the log ([`output`]) and its input to it, and when it
-//! has ended unmounts, says so and cuts the power ([`power`]).
+//! [`boot`] mounts the kernel's file systems and loads modules. [`devices`] finds the agent's port
+//! by name. [`agent`] then executes the node's messages. On `Setup` it mounts the disks ([`root`],
+//! [`volumes`]), sets up [`network`] and [`cgroup`], and starts the process ([`container`]). It
+//! writes the process's output to the log ([`output`]) and forwards its input. When the process
+//! exits, the agent unmounts the disks, reports the exit and powers off ([`power`]).
 //!
-//! Promises: whatever happens, this process ends in a power-off with the reason on the console. It
-//! trusts the node; it does not trust the container, which is kept off the agent's files, ports and
-//! memory by namespaces, capabilities and a device filter. The VM is the boundary towards the host.
+//! Guarantees: the agent always ends with a power-off, and prints the reason on the console.
+//!
+//! The agent trusts the node, but not the container. Namespaces, capabilities and a device filter
+//! keep the container away from the agent's files, ports and memory. The VM is the security
+//! boundary towards the host.
 
 mod account;
 mod agent;
@@ -56,7 +58,7 @@ fn main() {
     }
     // On any other machine a power-off at the end would be a calamity.
     if std::process::id() != 1 {
-        eprintln!("berth-guest is PID 1 of a container VM and does nothing anywhere else");
+        eprintln!("berth-guest runs only as PID 1 of a container VM");
         std::process::exit(1);
     }
     power::panic_means_power_off();

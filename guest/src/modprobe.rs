@@ -127,7 +127,7 @@ fn fetch_over(socket: &UnixDatagram, mut request: ModuleRequest) -> Result<Vec<u
         }
         deadline = clock::uptime_ns() + TIMEOUT_NS;
     }
-    Err(Trouble::new(format!("{doing}: the node does not answer")))
+    Err(Trouble::new(format!("{doing}: the node does not respond")))
 }
 
 #[cfg(test)]

@@ -1,8 +1,9 @@
-//! The guest's network: loopback, and interfaces with addresses that the node says.
+//! The guest's network: loopback, and interfaces with the addresses that the node assigns.
 //!
-//! A machine has one network device, `eth0`. Further NICs are VLANs on it, by tags that the host's switch knows:
-//! so they come and go while the container runs, and nothing is plugged. The container shares the agent's
-//! network namespace, and one with the right to may have changed what is found here.
+//! A VM has one network device, `eth0`. Further NICs are VLANs on it, with tags that the host's
+//! switch knows. NICs can therefore be added and removed at run time without hot-plug. The
+//! container shares the agent's network namespace, so a container with the necessary capability may
+//! have changed the configuration.
 
 use crate::calls::interfaces::{self as calls, InterfaceRequest};
 use crate::clock;
@@ -145,7 +146,7 @@ impl Interfaces {
                 Fate::Held => Ok(()),
                 Fate::Over => {
                     let interface = name(self.device.as_deref().unwrap_or_default(), *slot);
-                    say(&format!("address of {interface} is not lent any more"));
+                    say(&format!("the DHCP lease of {interface} was lost"));
                     take_address(&socket()?, &interface)
                 }
             });
@@ -206,12 +207,12 @@ fn name(device: &str, slot: u8) -> String {
 fn add_routes(socket: &OwnedFd, device: &str, nic: &GuestNic) -> Result<(), Trouble> {
     if let Some(gateway) = nic.gateway {
         calls::add_default_route(socket, gateway)
-            .during(|| format!("add the route over {gateway}"))?;
+            .during(|| format!("add the route via {gateway}"))?;
     }
     if let Some(gateway) = nic.gateway6 {
         let interface = number(socket, &name(device, nic.slot))?;
         calls::add_default_route6(&socket6()?, interface, gateway)
-            .during(|| format!("add the route over {gateway}"))?;
+            .during(|| format!("add the route via {gateway}"))?;
     }
     Ok(())
 }
@@ -221,7 +222,7 @@ fn remove_routes(socket: &OwnedFd, device: &str, nic: &GuestNic) -> Result<(), T
     if let Some(gateway) = nic.gateway6 {
         let interface = number(socket, &name(device, nic.slot))?;
         calls::remove_default_route6(&socket6()?, interface, gateway)
-            .during(|| format!("remove the route over {gateway}"))?;
+            .during(|| format!("remove the route via {gateway}"))?;
     }
     removed.unwrap_or(Ok(())).during(|| "remove a route")
 }
@@ -231,7 +232,7 @@ fn add(socket: &OwnedFd, device: &str, nic: &GuestNic) -> Result<(), Trouble> {
         return configure(socket, device, nic);
     }
     let name = name(device, nic.slot);
-    calls::add_vlan(socket, device, nic.slot).during(|| format!("make interface {name}"))?;
+    calls::add_vlan(socket, device, nic.slot).during(|| format!("create interface {name}"))?;
     let made = format!("vlan{}", nic.slot);
     let added =
         set(socket, &made, SIOCSIFNAME, "name", |request| request.name(&name)).and_then(|()| {

@@ -1,11 +1,12 @@
-//! The container's output on its way into the log port.
+//! Writes the container's output to the log port.
 //!
 //! ```text
 //!  stdout, stderr ──room()──► records ──► buffer ──► log port (a file on the datastore)
 //! ```
-//! Promises: records go out whole and in order; no more is taken in than the buffer holds and the
-//! log's credit allows, so a log that does not take any more blocks the process as a full pipe
-//! does, and never the agent. Only the exit record may go beyond the credit.
+//!
+//! Guarantees: records are written whole and in order. Output is read only as far as the buffer and
+//! the log's credit allow. A full log therefore blocks the process like a full pipe, and never
+//! blocks the agent. Only the exit record may exceed the credit.
 
 use berth_wire::record::{HEADER, RecordEncoder, Stream};
 

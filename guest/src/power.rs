@@ -12,7 +12,7 @@ pub fn off(reason: &str) -> ! {
     say(&format!("power off: {reason}"));
     sync_disks();
     if let Err(refused) = reboot(RebootCommand::PowerOff) {
-        say(&format!("power-off was refused: {refused}"));
+        say(&format!("power-off failed: {refused}"));
     }
     std::process::abort()
 }

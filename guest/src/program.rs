@@ -1,5 +1,5 @@
-//! Finding the program to run, with Docker's verdicts: 127 where there is none, 126 where it may
-//! not run.
+//! Finds the program to run, with Docker's exit codes: 127 if it is not found, and 126 if it cannot
+//! be executed.
 
 use crate::environment;
 use crate::trouble::plain;

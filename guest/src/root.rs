@@ -1,8 +1,8 @@
-//! The container's root: base disk below, delta disk above, overlay of both.
+//! The container's root: an overlay of the delta disk on the base disk.
 //!
-//! On the delta disk, beside the overlay's `upper` and `work`: `etc/` with the files that are
-//! mounted over the container's, `exit`, how the last run ended, and `filled`, once volumes were offered
-//! what the image has for them.
+//! Besides the overlay's `upper` and `work`, the delta disk holds three entries. `etc/` has the
+//! files that are mounted over the container's. `exit` records how the last run ended. `filled`
+//! marks that the volumes were populated from the image.
 
 use crate::devices::{self, Uevents};
 use crate::power;
@@ -34,7 +34,7 @@ impl Root {
         let base = devices::disk(&spec.base_serial, uevents)?;
         let delta = devices::disk(&spec.delta_serial, uevents)?;
         for directory in [BASE, DELTA, ROOT] {
-            fs::create_dir_all(directory).during(|| format!("make {directory}"))?;
+            fs::create_dir_all(directory).during(|| format!("create {directory}"))?;
         }
         mount(&base, BASE, "squashfs", MountFlags::RDONLY, c"")
             .during(|| "mount the base disk (squashfs)")?;
@@ -42,16 +42,16 @@ impl Root {
         mount(&delta, DELTA, "ext4", MountFlags::NOATIME, c"discard")
             .during(|| "mount the delta disk (ext4)")?;
         for directory in [UPPER, "/delta/work", HOST_FILES] {
-            fs::create_dir_all(directory).during(|| format!("make {directory}"))?;
+            fs::create_dir_all(directory).during(|| format!("create {directory}"))?;
         }
         match fs::remove_file(EXIT) {
             Ok(()) => {}
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
-            Err(error) => return Err(error).during(|| "remove the exit of the last run"),
+            Err(error) => return Err(error).during(|| "remove the exit status of the previous run"),
         }
         let options = c"lowerdir=/base,upperdir=/delta/upper,workdir=/delta/work";
         mount("overlay", ROOT, "overlay", MountFlags::empty(), options)
-            .during(|| "mount the overlay of base and delta")?;
+            .during(|| "mount the overlay of base disk and delta disk")?;
         Ok(Root { volumes: Volumes::default() })
     }
 
@@ -62,9 +62,9 @@ impl Root {
             ExitCause::Signal(signal) => format!("signal={signal}"),
         };
         let text = format!("{cause}\noom={}\ntime_ns={}\n", exit.oom_killed, exit.time_ns);
-        let mut file = fs::File::create(EXIT).during(|| "write the exit to the delta disk")?;
-        file.write_all(text.as_bytes()).during(|| "write the exit to the delta disk")?;
-        file.sync_all().during(|| "write the exit to the delta disk")
+        let mut file = fs::File::create(EXIT).during(|| "write the exit status to the delta disk")?;
+        file.write_all(text.as_bytes()).during(|| "write the exit status to the delta disk")?;
+        file.sync_all().during(|| "write the exit status to the delta disk")
     }
 
     /// Unmounts the disks; what is written is on them afterwards. Says what could not be unmounted.

@@ -1,8 +1,8 @@
-//! A descriptor with what is known of its readiness.
+//! A descriptor with its known readiness.
 //!
-//! All descriptors are registered edge-triggered for both directions: an event says "try again", a
-//! call that would block says "not now". So a port whose host end is away, which a level-triggered
-//! poll would report for ever, costs nothing.
+//! All descriptors are registered edge-triggered for both directions. An event sets the readiness,
+//! and a call that would block clears it. A port whose host end is disconnected therefore costs
+//! nothing, whereas a level-triggered poll would report it forever.
 
 use crate::trouble::{Trouble, While as _};
 use rustix::event::epoll::{self, EventData, EventFlags};
@@ -173,7 +173,7 @@ pub struct Poller(OwnedFd);
 
 impl Poller {
     pub fn new() -> Result<Poller, Trouble> {
-        epoll::create(epoll::CreateFlags::CLOEXEC).map(Poller).during(|| "create an epoll")
+        epoll::create(epoll::CreateFlags::CLOEXEC).map(Poller).during(|| "create an epoll instance")
     }
 
     /// Watches a descriptor that only ever gives notice: nothing is read from or written to it.

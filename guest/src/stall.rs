@@ -1,19 +1,18 @@
-//! A container that fights for memory and gets nowhere is ended as if the kernel had run out of it.
+//! Kills a container that thrashes at its memory limit, as if it had run out of memory.
 //!
-//! Near its limit a container can starve without an end: the kernel keeps taking away pages of the
-//! image that the next instruction needs, reads them again, and since each round frees something
-//! it never calls itself out of memory. The kernel tells of that: it measures how long all
-//! processes of a group waited for memory at once (pressure stall information, "full"). When that
-//! was much of the time for [`ROUNDS`] windows one after the other, and next to nothing is left
-//! that could be freed, the largest process is killed.
+//! Near its limit, a container can thrash forever. The kernel evicts pages of the image that are
+//! needed again immediately. Each round frees some memory, so the OOM killer never runs. The
+//! kernel's pressure stall information ("full") measures how long all processes of a cgroup wait
+//! for memory at once. The largest process is killed when that share is high for [`ROUNDS`]
+//! consecutive windows and almost no memory is reclaimable.
 //!
-//! Measured in such a guest under QEMU's translator: 38 to 47 % of stall for as long as it was
-//! watched, 12 pages of files left of 32 MiB, 5,000 of them read again each second. A container
-//! that merely reads a lot stalls too, but over files that can be freed.
+//! Measured in a thrashing guest under TCG: a constant 38 to 47 % of stall, with 12 file pages left
+//! of 32 MiB, and 5,000 pages read again per second. A container that merely reads a lot also
+//! stalls, but it has reclaimable pages.
 //!
-//! Does not replace the kernel's own killer, which acts at once where nothing can be freed. A
-//! kernel that does not measure stalls leaves the container to that killer alone, and the console
-//! says so.
+//! Does not: replace the kernel's OOM killer, which acts immediately when nothing can be reclaimed.
+//! On a kernel without pressure stall information only the OOM killer applies, and the agent logs
+//! this on the console.
 
 use crate::cgroup;
 use crate::power::say;
@@ -80,12 +79,13 @@ impl StallWatch {
         let Some(pid) = cgroup::largest_process() else { return };
         let seconds = u64::from(ROUNDS) * WINDOW_NS / SECOND;
         let number = shown(pid);
-        say(&format!("process {number} is killed: the container got no memory for {seconds} s"));
+        say(&format!("killing process {number}: the container has been stalled on memory for \
+             {seconds} s"));
         match rustix::process::kill_process(pid, Signal::KILL) {
             Ok(()) => self.killed = true,
             // It ended meanwhile.
             Err(rustix::io::Errno::SRCH) => {}
-            Err(error) => say(&format!("process {number} cannot be killed: {error}")),
+            Err(error) => say(&format!("cannot kill process {number}: {error}")),
         }
     }
 }

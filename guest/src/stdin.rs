@@ -1,4 +1,4 @@
-//! The container's input on its way from the node to the process, with its credit.
+//! Forwards the container's input from the node to the process, with flow-control credit.
 
 use berth_model::guest::STDIN_WINDOW;
 use std::collections::VecDeque;

@@ -1,9 +1,10 @@
-//! Errors of the agent: what was being done, and what the kernel said.
+//! The agent's errors: the operation that failed, and the kernel's error.
 //!
-//! They end as text at a person who cannot look into the VM, so each names its thing.
+//! Users read them without access to the VM, so each error names the object that it concerns.
 
 use std::fmt::Display;
 
+/// A failed operation, with the kernel's error if there is one.
 #[derive(Debug, thiserror::Error)]
 #[error("{doing}")]
 pub struct Trouble {
@@ -26,7 +27,7 @@ impl Trouble {
     }
 }
 
-/// Says what was being done when a call failed.
+/// Adds the attempted operation to the error of a failed call.
 pub trait While<T> {
     fn during<D: Display>(self, doing: impl FnOnce() -> D) -> Result<T, Trouble>;
 }

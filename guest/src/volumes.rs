@@ -1,8 +1,10 @@
-//! The disks of volumes: the agent mounts each once, where no container sees it, and the container's
-//! process takes them from there, see `container::volumes`.
+//! Volume disks. The agent mounts each once, outside the container's view. The container's process
+//! then clones the mounts; see `container::volumes`.
 //!
-//! Promises: a volume is unmounted before its container's end is told. Does not: mount directories of NFS
-//! servers. A server that is gone holds up whoever mounts from it, and that must not be the agent.
+//! Guarantees: a volume is unmounted before the container's exit is reported.
+//!
+//! Does not: mount NFS volumes. An unreachable server blocks the mounting process, which must not
+//! be the agent.
 
 use crate::calls;
 use crate::devices::{self, Uevents};
@@ -41,7 +43,7 @@ pub fn mounts(spec: &GuestSpec) -> Result<Vec<(VolumeMount, Box<Volume>)>, Troub
     mounts
         .map(|mut mount| {
             let volume = mount.found.take().ok_or_else(|| {
-                Trouble::new(format!("the node did not say what {} is", mount.volume))
+                Trouble::new(format!("the node sent no description of {}", mount.volume))
             })?;
             Ok((mount, volume))
         })
@@ -137,7 +139,7 @@ impl Disk {
         let device = devices::disk(&volume.id.serial(), uevents)?;
         let disk = Disk { volume: volume.id, name: volume.name.clone(), device, writes };
         let home = home(disk.volume);
-        fs::create_dir_all(&home).during(|| format!("make {}", home.display()))?;
+        fs::create_dir_all(&home).during(|| format!("create {}", home.display()))?;
         disk.mount_at(&home).during(|| format!("mount volume {} (ext4)", disk.name))?;
         if writes {
             // Smaller than wanted, it still has what it had.
@@ -165,7 +167,7 @@ impl Disk {
     fn grow_to(&self, size: Bytes, earlier: &[OwnedFd]) -> Result<(), Trouble> {
         let kept: Vec<_> = earlier.iter().map(|process| process.as_raw_fd()).collect();
         // Of a pipe that is open here too, the container would not see the end.
-        calls::close_all_but(&kept).during(|| "let go of the agent's descriptors")?;
+        calls::close_all_but(&kept).during(|| "close the agent's descriptors")?;
         earlier.iter().try_for_each(await_end)?;
         let what = format!("the new size of volume {}", self.name);
         Uevents::open()?.wait_for(&what, || Ok((self.size()? >= size.0).then_some(())))?;
@@ -201,7 +203,7 @@ impl Disk {
 fn await_end(process: &OwnedFd) -> Result<(), Trouble> {
     poll(&mut [PollFd::new(process, PollFlags::IN)], None)
         .map(drop)
-        .during(|| "wait for a volume that grows")
+        .during(|| "wait for a volume to grow")
 }
 
 /// Length of ext4's superblock, and where it is.

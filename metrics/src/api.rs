@@ -1,7 +1,7 @@
-//! Metrics of both HTTP APIs of a scheduler: `berth_api_*`.
+//! Metrics of a scheduler's two HTTP APIs: `berth_api_*`.
 //!
-//! Promises: `route` is a template of a path and never a path, `method` one that routes have, so
-//! series do not grow with clients or containers.
+//! Guarantees: `route` is always a path template, and `method` is always a method of a known route.
+//! The number of series does not grow with clients or containers.
 
 use prometheus::{
     HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry,
@@ -62,14 +62,16 @@ impl ApiMetrics {
             requests: IntCounterVec::new(
                 Opts::new(
                     "berth_api_requests_total",
-                    "Requests answered, by API, method, template of the path and status.",
+                    "Completed HTTP requests. `api` is `docker` or `placement` (/v1), `route` is \
+                     the path template, and `status` is the HTTP status code.",
                 ),
                 &["api", "method", "route", "status"],
             )?,
             seconds: HistogramVec::new(
                 HistogramOpts::new(
                     "berth_api_request_seconds",
-                    "Time from a request's head to its answer's head, by API and route.",
+                    "Seconds from receiving the request headers to sending the response headers, \
+                     by API, method and route.",
                 )
                 .buckets(vec![
                     0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 10.0,
@@ -79,7 +81,7 @@ impl ApiMetrics {
             )?,
             in_flight: IntGauge::new(
                 "berth_api_requests_in_flight",
-                "Requests whose answer has not begun.",
+                "HTTP requests whose response has not started.",
             )?,
             connections: IntGauge::new(
                 "berth_api_docker_connections",
@@ -87,43 +89,48 @@ impl ApiMetrics {
             )?,
             connections_refused: IntCounter::new(
                 "berth_api_docker_connections_refused_total",
-                "Connections to the Docker endpoint that were over the limit or failed TLS.",
+                "Connections to the Docker endpoint that exceeded the connection limit or failed \
+                 the TLS handshake.",
             )?,
             hijacked: IntGauge::new(
                 "berth_api_hijacked_connections",
-                "Connections that attach took out of HTTP.",
+                "Open Docker connections that were hijacked from HTTP for attached streams.",
             )?,
             streams_open: IntGaugeVec::new(
-                Opts::new("berth_api_streams_open", "Open streams to nodes, by kind."),
+                Opts::new("berth_api_streams_open", "Open streams from this scheduler to nodes, by \
+                     kind. `errand` is a guest operation such as `docker cp`, `make` is an image \
+                     import or commit, `bring` is an image transfer, and `collect` is image \
+                     garbage collection."),
                 &["kind"],
             )?,
             streams_failed: IntCounterVec::new(
                 Opts::new(
                     "berth_api_streams_failed_total",
-                    "Streams to nodes that were refused, failed or were cut, by kind.",
+                    "Streams to nodes that were refused, failed or were interrupted, by kind.",
                 ),
                 &["kind"],
             )?,
             event_streams: IntGauge::new(
                 "berth_api_event_streams",
-                "Streams of events that clients of /v1 follow.",
+                "Open /v1 event streams.",
             )?,
             event_streams_cut: IntCounter::new(
                 "berth_api_event_streams_cut_total",
-                "Streams of events that were cut, for their clients took nothing.",
+                "/v1 event streams that were closed because the client read too slowly.",
             )?,
             volume_jobs: IntCounterVec::new(
                 Opts::new(
                     "berth_api_volume_jobs_total",
-                    "Jobs of volumes that nodes did for this replica, by work and outcome; `again` \
-                     counts tries that told nothing and are repeated.",
+                    "Volume jobs that nodes ran for this replica. `work` is the type of job. \
+                     `outcome` is `done`, `failed`, or `again` for an attempt that returned no \
+                     result and is retried.",
                 ),
                 &["work", "outcome"],
             )?,
             volumes_overdue: IntGauge::new(
                 "berth_api_volumes_overdue",
-                "Volumes whose next snapshot or backup by a schedule is late by more than the time \
-                 between two, as the leader sees it. Raise an alarm when it is not 0.",
+                "Volumes whose scheduled snapshot or backup is late by more than its interval, as \
+                 seen by the leader. Alert when it is not 0.",
             )?,
         };
         registry.register(Box::new(metrics.volume_jobs.clone()))?;

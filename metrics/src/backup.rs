@@ -1,7 +1,8 @@
-//! Metrics of the backups that a scheduler writes of its own accord: `berth_backup_*`.
+//! Metrics of a scheduler's automatic backups: `berth_backup_*`. They are absent unless backups are
+//! configured.
 //!
-//! Promises: the age of the newest grows while none is written, whatever the reason, so one alarm
-//! on it is enough. None of them shows where no backups are configured.
+//! Guarantees: the age of the newest backup grows whenever backups are not written, for any reason.
+//! One alert on it is enough.
 
 use prometheus::{IntCounter, IntGauge, Registry, Result};
 
@@ -21,20 +22,22 @@ impl BackupMetrics {
     /// Makes the metrics and registers them; fails when the registry has them already.
     pub fn register(registry: &Registry) -> Result<Self> {
         let metrics = Self {
-            written: IntCounter::new("berth_backup_written_total", "Backups written here.")?,
+            written: IntCounter::new("berth_backup_written_total", "Automatic backups of the \
+                 cell's state that this replica wrote.")?,
             failed: IntCounter::new(
                 "berth_backup_failed_total",
-                "Backups that were due here and could not be written.",
+                "Automatic backups that this replica failed to write.",
             )?,
             removed: IntCounter::new(
                 "berth_backup_removed_total",
-                "Backups that were removed here for their age.",
+                "Old backups that this replica removed.",
             )?,
-            bytes: IntGauge::new("berth_backup_bytes", "Size of the newest backup written here.")?,
+            bytes: IntGauge::new("berth_backup_bytes", "Size in bytes of the newest backup that \
+                 this replica wrote.")?,
             age_seconds: IntGauge::new(
                 "berth_backup_age_seconds",
-                "Age of the newest backup in the directory, by whichever replica; -1 without one. \
-                 Raise an alarm when it is twice the interval.",
+                "Age in seconds of the newest backup in the backup directory, from any replica, or \
+                 -1 if there is none. Alert when it reaches twice the backup interval.",
             )?,
         };
         for counter in [&metrics.written, &metrics.failed, &metrics.removed] {

@@ -14,8 +14,8 @@ pub fn register_with(
 ) -> Result<()> {
     let expires = PullingGauge::new(
         "berth_certificate_expires_timestamp_seconds",
-        "When the certificate of this process expires, in seconds since 1970. Raise an alarm 30 \
-         days before.",
+        "Expiry time of this process's certificate, in seconds since the Unix epoch. Alert 30 days \
+         before.",
         Box::new(move || (expires_at_ms() / 1000) as f64),
     )?;
     registry.register(Box::new(expires))

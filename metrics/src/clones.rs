@@ -1,6 +1,6 @@
-//! Machines that are made ahead on one node, and how container VMs' machines begin.
+//! Metrics of a node's templates and spare VMs, and of how its VMs are started.
 //!
-//! Promises: every way to begin, and every reason to boot, shows before its first time.
+//! Guarantees: the series of every boot method and cold boot reason exist from startup.
 
 use prometheus::{HistogramOpts, HistogramVec, IntCounterVec, IntGauge, Opts, Registry};
 
@@ -47,7 +47,8 @@ impl CloneMetrics {
         let made = HistogramVec::new(
             HistogramOpts::new(
                 "berth_node_made_ahead_seconds",
-                "Time that it takes to make a template, or a spare machine from it.",
+                "Seconds to create a template, or a spare VM from a template. `what` is `template` \
+                 or `spare`.",
             )
             .buckets(vec![0.1, 0.25, 0.5, 0.75, 1.0, 1.5, 2.0, 3.0, 5.0, 10.0, 20.0, 60.0]),
             &["what"],
@@ -58,20 +59,24 @@ impl CloneMetrics {
         Ok(CloneMetrics {
             boots: counters(
                 "berth_node_vm_boots_total",
-                "Machines of container VMs that began, by how.",
+                "VMs started for containers. `boot` is `spare` (taken from the warm pool), \
+                 `restored` (restored from a template on demand) or `cold` (booted from scratch).",
                 "boot",
                 &BOOTS,
             )?,
             cold: counters(
                 "berth_node_vm_cold_boots_total",
-                "Machines of container VMs that booted by themselves, by why.",
+                "VMs booted from scratch. `reason` is `asked` (the container requested it), `numa` \
+                 (bound to several NUMA nodes), `large` (too much memory for a template), `off` \
+                 (templates are disabled), `no-template` (none is ready) or `failed` (the start \
+                 from a template failed).",
                 "reason",
                 &REASONS,
             )?,
             made,
             ready: IntGauge::new(
                 "berth_node_spare_machines",
-                "Machines that were made ahead and are nobody's yet.",
+                "Spare VMs that are ready in the warm pool.",
             )?,
         })
     }

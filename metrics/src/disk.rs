@@ -16,11 +16,13 @@ impl DiskMetrics {
         let metrics = Self {
             free_bytes: IntGauge::new(
                 "berth_data_free_bytes",
-                "Free space where this scheduler's log and snapshots are.",
+                "Free bytes on the file system that stores this scheduler's Raft log and \
+                 snapshots.",
             )?,
             low: IntGauge::new(
                 "berth_data_low",
-                "1 while that is so little that new wishes of clients are refused. Raise an alarm.",
+                "1 while the scheduler refuses new client commands because its data directory is \
+                 low on space, otherwise 0. Alert when it is 1.",
             )?,
         };
         for gauge in [&metrics.free_bytes, &metrics.low] {

@@ -1,7 +1,8 @@
 //! The text that `/metrics` serves.
 //!
-//! Promises: the whole registry in Prometheus' text format 0.0.4, or an error and no half of it.
-//! Does not: serve it; each process has its listener.
+//! Guarantees: the result is the whole registry in Prometheus text format 0.0.4, or an error.
+//!
+//! Does not: serve the text. Each process has its own listener.
 
 use prometheus::{Encoder as _, Registry, TextEncoder};
 

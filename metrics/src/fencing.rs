@@ -1,6 +1,7 @@
-//! What a node measures of its part in high availability: its keeper, its witness, how it stands.
+//! A node's high availability metrics: its keeper, its witness and its connectivity. The keeper
+//! serves no metrics itself, so the node exports them.
 //!
-//! Promises: neither host nor container is a label. The keeper serves no metrics; its node shows them.
+//! Guarantees: no label identifies a host or a container.
 
 use crate::node::{counter, gauge, gauges};
 use prometheus::{IntCounter, IntGauge, IntGaugeVec, Registry};
@@ -30,23 +31,25 @@ impl FencingMetrics {
             standing: gauges(
                 registry,
                 "berth_node_standing",
-                "1 for how this host stands: with a leader, with others but no leader, or alone.",
+                "1 for this host's current connectivity, 0 for the others. `standing` is \
+                 `connected` (reaches a leader), `partitioned` (reaches others but no leader) or \
+                 `isolated` (reaches none).",
                 &["standing"],
             )?,
             strong: gauge(
                 registry,
                 "berth_node_fences_strong",
-                "1 if a watchdog resets this host when its keeper fails.",
+                "1 if a watchdog resets this host when its keeper fails, otherwise 0.",
             )?,
             frozen: gauge(
                 registry,
                 "berth_node_keeper_frozen_vms",
-                "Container VMs that the keeper holds frozen for want of a lease.",
+                "Container VMs that the keeper has frozen because it could not renew a lease.",
             )?,
             freezes: counter(
                 registry,
                 "berth_node_keeper_freezes_total",
-                "Container VMs that the keeper froze because a lease was about to end.",
+                "Container VMs that the keeper froze because a lease was about to expire.",
             )?,
             kills: counter(
                 registry,
@@ -56,32 +59,32 @@ impl FencingMetrics {
             obeyed: counter(
                 registry,
                 "berth_node_keeper_fences_obeyed_total",
-                "Fences of which the keeper found no run left.",
+                "Fences that the keeper completed: none of the fenced runs was left on this host.",
             )?,
             watched: gauge(
                 registry,
                 "berth_node_witness_leases",
-                "Leases of other hosts that this one reads for the leader.",
+                "Leases of other hosts that this host watches as a witness for the leader.",
             )?,
             fences_written: counter(
                 registry,
                 "berth_node_witness_fences_written_total",
-                "Fences for other hosts that this one put on datastores.",
+                "Fences for other hosts that this host wrote to datastores.",
             )?,
             witness_failures: counter(
                 registry,
                 "berth_node_witness_failures_total",
-                "Attempts to read another host's lease or to write its fence that failed.",
+                "Failed attempts to read another host's lease or to write its fence.",
             )?,
             usage_told: counter(
                 registry,
                 "berth_node_usage_reports_total",
-                "Times that a leader was told what container VMs use.",
+                "Reports of container VM resource usage sent to the leader.",
             )?,
             locks_tested: counter(
                 registry,
                 "berth_node_lock_probes_total",
-                "Times that this host tested the lock of another on a datastore.",
+                "Probes of another host's lock on a datastore.",
             )?,
         };
         metrics.standing_is(STANDINGS[0]);

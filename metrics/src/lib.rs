@@ -1,8 +1,10 @@
-//! Every metric of berth: names, labels and help stand here and nowhere else.
+//! Every metric of berth. Names, labels and help texts are defined only in this crate.
 //!
-//! Promises: a process makes one [`Registry`], each part registers its handles in it by `register`,
-//! and the handles are passed in, never global. [`exposition::text`] is what `/metrics` serves.
-//! Does not: measure anything; the parts do.
+//! Guarantees: a process creates one [`Registry`], and each component registers its metrics in it
+//! with `register`. Handles are passed explicitly and are never global. `/metrics` serves
+//! [`exposition::text`].
+//!
+//! Does not: measure anything; the components do.
 
 pub mod api;
 pub mod backup;

@@ -1,7 +1,7 @@
-//! What a node measures of itself: its session, its streams, its datastores, its images.
+//! A node's own metrics: its session, streams, datastores, images and switch. All handles are cheap
+//! clones of one registration.
 //!
-//! Promises: no container id is a label here; those of single container VMs stand with the VMs.
-//! All handles are cheap clones of one registration.
+//! Guarantees: no label identifies a container. The metrics of single container VMs are in `vm`.
 
 use crate::fencing::FencingMetrics;
 use prometheus::{
@@ -116,120 +116,129 @@ impl NodeMetrics {
             session_state: gauges(
                 registry,
                 "berth_node_session_state",
-                "1 for the state that the session with the leader is in.",
+                "1 for the current state of the node's session with the leader, 0 for the other \
+                 states.",
                 &["state"],
             )?,
             sessions_opened: counter(
                 registry,
                 "berth_node_sessions_opened_total",
-                "Sessions that a leader welcomed.",
+                "Sessions that a leader accepted.",
             )?,
             sessions_lost: counter(
                 registry,
                 "berth_node_sessions_lost_total",
-                "Connections to schedulers that ended or failed, redirects aside.",
+                "Connections to schedulers that closed or failed, excluding redirects.",
             )?,
             heartbeats: counter(
                 registry,
                 "berth_node_heartbeats_total",
-                "Heartbeats sent to a leader.",
+                "Heartbeats sent to the leader.",
             )?,
             reports_pending: gauge(
                 registry,
                 "berth_node_reports_pending",
-                "Facts that no leader has acknowledged yet.",
+                "Observations that the node has to report and that the leader has not acknowledged \
+                 yet.",
             )?,
             facts_reported: counter(
                 registry,
                 "berth_node_facts_reported_total",
-                "Facts that a leader has acknowledged.",
+                "Reported observations that the leader acknowledged.",
             )?,
             assignment_generation: gauge(
                 registry,
                 "berth_node_assignment_generation",
-                "Generation of the assignment that is obeyed.",
+                "Generation of the assignment that the node has applied.",
             )?,
             assignments_obeyed: counter(
                 registry,
                 "berth_node_assignments_obeyed_total",
-                "Assignment updates that were taken over.",
+                "Assignment updates that the node applied.",
             )?,
             assignments_refused: counters(
                 registry,
                 "berth_node_assignments_refused_total",
-                "Assignment updates that were refused, by reason.",
+                "Assignment updates that the node refused. `reason` is `older` (a later generation \
+                 was already applied) or `misfit` (the update does not fit the node's assignment, \
+                 so the node requests a full one).",
                 &["reason"],
             )?,
             steps: counters(
                 registry,
                 "berth_node_steps_total",
-                "Steps taken to follow assignments, by kind.",
+                "Actions that the node took to reconcile its container VMs with its assignment. \
+                 `step` is the action.",
                 &["step"],
             )?,
             discarded: counter(
                 registry,
                 "berth_node_containers_discarded_total",
-                "Directories of container VMs that were deleted from datastores.",
+                "Container VM directories deleted from datastores.",
             )?,
             streams_open: gauges(
                 registry,
                 "berth_node_streams_open",
-                "Streams that are open, by kind.",
+                "Open streams to this node, by kind. `errand` is a guest operation such as `docker \
+                 cp`, `make` is an image import or commit, `bring` is an image transfer, and \
+                 `collect` is image garbage collection.",
                 &["kind"],
             )?,
             streams_refused: counters(
                 registry,
                 "berth_node_streams_refused_total",
-                "Streams that were refused, by kind.",
+                "Streams that this node refused, by kind.",
                 &["kind"],
             )?,
             image_loads: counters(
                 registry,
                 "berth_node_image_loads_total",
-                "Archives of images that were loaded or refused, by result.",
+                "Image archives processed. `result` is `loaded` or `refused`.",
                 &["result"],
             )?,
             image_loads_running: gauge(
                 registry,
                 "berth_node_image_loads_running",
-                "Archives of images that are being read.",
+                "Image archives that are being loaded.",
             )?,
             image_load_seconds: histogram(
                 registry,
                 "berth_node_image_load_seconds",
-                "Time from a whole archive to base disks on the datastore.",
+                "Seconds from receiving a complete image archive until its base disks are on the \
+                 datastore.",
                 prometheus::exponential_buckets(0.05, 2.0, 12)?,
             )?,
             registry_received: counter(
                 registry,
                 "berth_node_registry_received_bytes_total",
-                "Layers that came from registries, as they were sent.",
+                "Bytes of layers pulled from registries, as transferred.",
             )?,
             registry_sent: counter(
                 registry,
                 "berth_node_registry_sent_bytes_total",
-                "Layers that went to registries, as they were sent.",
+                "Bytes of layers pushed to registries, as transferred.",
             )?,
             images_collected: counter(
                 registry,
                 "berth_node_images_collected_total",
-                "Images that nobody needed any more and that were deleted from datastores.",
+                "Unused images that garbage collection deleted from datastores.",
             )?,
             image_bytes_collected: counter(
                 registry,
                 "berth_node_image_bytes_collected_total",
-                "What was freed by deleting images and layers that nobody needed.",
+                "Bytes freed by deleting unused images and layers.",
             )?,
             datastore_reachable: gauges(
                 registry,
                 "berth_node_datastore_reachable",
-                "1 if the datastore is there and can be written.",
+                "1 if the datastore is present and writable on this host, otherwise 0.",
                 &["datastore"],
             )?,
             datastore_probe: {
                 let probe = Opts::new(
                     "berth_node_datastore_probe_seconds",
-                    "Time that the datastore took, or takes until now, for a few bytes.",
+                    "Duration in seconds of the latest small I/O probe of the datastore. While a \
+                     probe hangs, the time elapsed so far.",
                 );
                 let probe = GaugeVec::new(probe, &["datastore"])?;
                 registry.register(Box::new(probe.clone()))?;
@@ -238,19 +247,19 @@ impl NodeMetrics {
             datastore_capacity: gauges(
                 registry,
                 "berth_node_datastore_capacity_bytes",
-                "Size of the file system that the datastore lies on.",
+                "Size in bytes of the datastore's file system.",
                 &["datastore"],
             )?,
             datastore_free: gauges(
                 registry,
                 "berth_node_datastore_free_bytes",
-                "What is free in the file system that the datastore lies on.",
+                "Free bytes in the datastore's file system.",
                 &["datastore"],
             )?,
             mailbox: gauges(
                 registry,
                 "berth_node_mailbox_messages",
-                "Messages that wait in an actor's mailbox.",
+                "Messages queued in an actor's mailbox.",
                 &["actor"],
             )?,
             vms_bound: gauge(
@@ -261,51 +270,59 @@ impl NodeMetrics {
             vms_grouped: gauge(
                 registry,
                 "berth_node_vms_grouped",
-                "Container VMs whose hypervisor has a control group of its own.",
+                "Container VMs whose hypervisor process has its own cgroup.",
             )?,
             shares: gauge(
                 registry,
                 "berth_node_shares",
-                "1 if container VMs are weighed against each other on this host.",
+                "1 if this host enforces CPU shares between container VMs, otherwise 0.",
             )?,
             lease_kept: gauges(
                 registry,
                 "berth_node_lease_kept",
-                "1 if the keeper renews this host's lease on the datastore in time.",
+                "1 if the keeper renews this host's lease on the datastore in time, otherwise 0.",
                 &["datastore"],
             )?,
             keeper_connected: gauge(
                 registry,
                 "berth_node_keeper_connected",
-                "1 if the keeper of this host answers.",
+                "1 if this host's keeper responds to the node, otherwise 0.",
             )?,
             fencing: FencingMetrics::register(registry)?,
             switch_connected: gauge(
                 registry,
                 "berth_node_switch_connected",
-                "1 if the switch of this host answers.",
+                "1 if this host's switch responds to the node, otherwise 0.",
             )?,
             switch_generation: gauge(
                 registry,
                 "berth_node_switch_generation",
-                "Generation of the network state that the switch has kept.",
+                "Generation of the network state that the switch has stored.",
             )?,
             switch_frames: counters(
                 registry,
                 "berth_node_switch_frames_total",
-                "Frames that the switch passed on, by where to.",
+                "Frames that the switch forwarded. `way` is the destination: `cable` (a VM on this \
+                 host), `host` (another host), `gateway` (this host's gateway), `answer` (the \
+                 switch's own reply to the sender) or `uplink` (an external network).",
                 &["way"],
             )?,
             switch_dropped: counters(
                 registry,
                 "berth_node_switch_dropped_total",
-                "Frames that the switch dropped, by reason.",
+                "Frames that the switch dropped. `reason` is `unplugged` (unknown NIC socket), \
+                 `tag` (unknown VLAN tag), `malformed`, `mac` or `address` (spoofed source), \
+                 `receiver` (no destination), `too_many` (a limit on the sender, such as the \
+                 broadcast rate), `full` (the receiving VM's queue is full), `trust` (blocked by a \
+                 trust level), `fragment` (incomplete or excess fragments) or `refused` (no \
+                 permission to send to the VM).",
                 &["reason"],
             )?,
             switch_connections: gauge(
                 registry,
                 "berth_node_switch_connections",
-                "Connections of container VMs with the outside that the switch carries.",
+                "Open connections between container VMs and the outside that pass through the \
+                 switch.",
             )?,
             switch_ports_unserved: gauge(
                 registry,
@@ -315,12 +332,12 @@ impl NodeMetrics {
             switch_kernel_networks: gauge(
                 registry,
                 "berth_node_switch_kernel_networks",
-                "Networks whose frames the kernel carries between container VMs here.",
+                "Networks whose frames the kernel forwards between container VMs on this host.",
             )?,
             switch_leases: gauge(
                 registry,
                 "berth_node_switch_leases",
-                "Addresses that DHCP servers have lent to container VMs here.",
+                "DHCP leases held for container VMs on this host.",
             )?,
         };
         metrics.start_at_zero();

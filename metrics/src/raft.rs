@@ -1,8 +1,9 @@
-//! Metrics of one Raft replica, all named `berth_raft_*`.
+//! Metrics of one Raft replica: `berth_raft_*`.
 //!
-//! Promises: no label but those of small fixed sets, so a scheduler's series do not grow with the
-//! fleet.
-//! Does not: label by peer or by group; one process runs one group for now.
+//! Guarantees: label values come from small fixed sets, so the number of series does not grow with
+//! the fleet.
+//!
+//! Does not: label by peer or by group. A process runs one group.
 
 use prometheus::{
     Histogram, HistogramOpts, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry,
@@ -58,29 +59,33 @@ impl RaftMetrics {
         let proposals = counters(
             registry,
             "berth_raft_proposals_total",
-            "Commands that were proposed through this replica, by outcome.",
+            "Commands proposed through this replica. `outcome` is `applied`, `full` (too many in \
+             flight), `no_leader`, `unknown` (may or may not be committed), `stopped`, `too_large` \
+             or `low_space`.",
             "outcome",
         )?;
         let reads = counters(
             registry,
             "berth_raft_reads_total",
-            "Linearizable reads through this replica, by outcome.",
+            "Linearizable reads through this replica. `outcome` is `confirmed` or `failed`.",
             "outcome",
         )?;
         let snapshots = counters(
             registry,
             "berth_raft_snapshots_total",
-            "Snapshots of the state machine, by what was done with them.",
+            "Snapshots of the state machine. `event` is `made`, `sent`, `received` or `failed`.",
             "event",
         )?;
         let messages = counters(
             registry,
             "berth_raft_messages_total",
-            "Messages between replicas, by what became of them here.",
+            "Raft messages between this replica and its peers. `event` is `sent`, `received` or \
+             `dropped`.",
             "event",
         )?;
         let role = IntGaugeVec::new(
-            Opts::new("berth_raft_role", "1 for the role that this replica has, 0 for the others."),
+            Opts::new("berth_raft_role", "1 for this replica's current role, 0 for the other \
+                 roles."),
             &["role"],
         )?;
         registry.register(Box::new(role.clone()))?;
@@ -90,15 +95,17 @@ impl RaftMetrics {
             leader_changes: counter(
                 registry,
                 "berth_raft_leader_changes_total",
-                "How often this replica saw another leader take over.",
+                "Leader changes that this replica observed.",
             )?,
-            commit_index: gauge(registry, "berth_raft_commit_index", "Highest committed index.")?,
-            applied_index: gauge(registry, "berth_raft_applied_index", "Highest applied index.")?,
-            last_index: gauge(registry, "berth_raft_last_index", "Index of the log's last entry.")?,
+            commit_index: gauge(registry, "berth_raft_commit_index", "Highest committed log \
+                 index.")?,
+            applied_index: gauge(registry, "berth_raft_applied_index", "Highest applied log \
+                 index.")?,
+            last_index: gauge(registry, "berth_raft_last_index", "Index of the last log entry.")?,
             in_flight: gauge(
                 registry,
                 "berth_raft_proposals_in_flight",
-                "Commands that wait for their outcome here.",
+                "Commands proposed through this replica that are waiting for their outcome.",
             )?,
             proposals_applied: proposals.with_label_values(&["applied"]),
             proposals_full: proposals.with_label_values(&["full"]),
@@ -110,29 +117,29 @@ impl RaftMetrics {
             proposals_forwarded: counter(
                 registry,
                 "berth_raft_proposals_forwarded_total",
-                "Commands that this replica passed on to the leader.",
+                "Commands that this replica forwarded to the leader.",
             )?,
             reads_confirmed: reads.with_label_values(&["confirmed"]),
             reads_failed: reads.with_label_values(&["failed"]),
             fsync_seconds: histogram(
                 registry,
                 "berth_raft_fsync_seconds",
-                "Time of one synchronous write to the log.",
+                "Duration in seconds of one synchronous write to the Raft log.",
                 prometheus::exponential_buckets(0.0001, 2.0, 14)?,
             )?,
             write_entries: histogram(
                 registry,
                 "berth_raft_write_entries",
-                "Log entries in one synchronous write.",
+                "Log entries per synchronous write.",
                 prometheus::exponential_buckets(1.0, 2.0, 9)?,
             )?,
             entry_commands: histogram(
                 registry,
                 "berth_raft_entry_commands",
-                "Commands that were packed into one log entry.",
+                "Commands batched into one log entry.",
                 prometheus::exponential_buckets(1.0, 2.0, 10)?,
             )?,
-            log_bytes: gauge(registry, "berth_raft_log_bytes", "Size of the log on disk.")?,
+            log_bytes: gauge(registry, "berth_raft_log_bytes", "Raft log size on disk in bytes.")?,
             snapshots_made: snapshots.with_label_values(&["made"]),
             snapshots_sent: snapshots.with_label_values(&["sent"]),
             snapshots_received: snapshots.with_label_values(&["received"]),
@@ -140,7 +147,7 @@ impl RaftMetrics {
             snapshot_bytes: gauge(
                 registry,
                 "berth_raft_snapshot_bytes",
-                "Size of the newest snapshot on disk.",
+                "Size in bytes of the newest snapshot on disk.",
             )?,
             messages_sent: messages.with_label_values(&["sent"]),
             messages_received: messages.with_label_values(&["received"]),
@@ -148,33 +155,36 @@ impl RaftMetrics {
             peers_connected: gauge(
                 registry,
                 "berth_raft_peers_connected",
-                "Replicas to which this one has a link.",
+                "Other replicas that this replica is connected to.",
             )?,
             loop_stalls: counter(
                 registry,
                 "berth_raft_loop_stalls_total",
-                "How often the replica's loop came back over three ticks late.",
+                "Times that the replica's event loop ran more than three ticks late.",
             )?,
             clock_ahead_seconds: gauge(
                 registry,
                 "berth_raft_clock_ahead_seconds",
-                "How far this machine's clock is ahead of most schedulers' clocks; 0 within a minute.",
+                "Seconds by which this machine's clock is ahead of the clocks of most schedulers, \
+                 or 0 if it is within a minute.",
             )?,
             loop_seconds: histogram(
                 registry,
                 "berth_raft_loop_seconds",
-                "Time of one turn of the replica's loop, waiting excluded.",
+                "Duration in seconds of one iteration of the replica's event loop, excluding \
+                 waiting.",
                 prometheus::exponential_buckets(0.0001, 4.0, 9)?,
             )?,
             state_hashes_compared: counter(
                 registry,
                 "berth_raft_state_hashes_compared_total",
-                "How often this replica's state was compared with the leader's.",
+                "Comparisons of this replica's state hash with the leader's.",
             )?,
             state_hash_mismatches: counter(
                 registry,
                 "berth_raft_state_hash_mismatches_total",
-                "How often this replica's state was another than the leader's; it then stops.",
+                "Times that this replica's state hash differed from the leader's. The replica \
+                 stops after a mismatch.",
             )?,
         };
         metrics.set_role("follower");

@@ -1,9 +1,9 @@
-//! Metrics of one scheduler beside its replica: `berth_scheduler_*`, and `berth_actor_mailbox_*` of
-//! its actors.
+//! A scheduler's metrics other than Raft's: `berth_scheduler_*` and `berth_actor_mailbox_*`.
 //!
-//! Promises: labels come from small fixed sets, every one of which shows from the start; no host,
-//! endpoint or container VM is a label, so series do not grow with the fleet. Datastores are, for
-//! whoever is to see to one must know which.
+//! Guarantees: label values come from small fixed sets, and their series exist from startup. No
+//! label identifies a host, an endpoint or a container VM, so the number of series does not grow
+//! with the fleet. Datastores are the exception, because an operator must know which one needs
+//! attention.
 
 mod availability;
 mod datastores;
@@ -97,56 +97,63 @@ impl SchedulerMetrics {
             placements: counters(
                 registry,
                 "berth_scheduler_placements_total",
-                "Decisions of this leader's planner, by what they became.",
+                "Placement decisions for container VMs by this leader's planner. `outcome` is \
+                 `datastore` or `host` (one was chosen), `displace` (other container VMs are \
+                 preempted), `nowhere` (no placement found) or `rejected` (refused when applied).",
                 "outcome",
                 &PLACEMENTS,
             )?,
             refusals: counters(
                 registry,
                 "berth_scheduler_refusals_total",
-                "Hosts that were refused while no place was found, by the filter that refused them.",
+                "Hosts ruled out in decisions that found no placement. `filter` is the placement \
+                 filter that ruled the host out.",
                 "filter",
                 &FILTERS,
             )?,
             decisions: histograms(
                 registry,
                 "berth_scheduler_decision_seconds",
-                "From the wish for a place to the decision applied here, by what was sought.",
+                "Seconds from when a container VM needs a placement until this replica applies the \
+                 decision. `step` is the choice: `datastore` or `host`.",
                 "step",
                 &STEPS,
             )?,
             commits: histograms(
                 registry,
                 "berth_scheduler_commit_seconds",
-                "From proposing a command to its answer, by who proposed it.",
+                "Seconds from proposing a command to receiving its result. `origin` is the \
+                 component that proposed it.",
                 "origin",
                 &ORIGINS,
             )?,
             submits: counters(
                 registry,
                 "berth_scheduler_submits_total",
-                "Commands of clients through this replica, by outcome.",
+                "Client commands submitted through this replica, by outcome. `full` means too many \
+                 in flight, and `unknown` means that the command may or may not be committed.",
                 "outcome",
                 &SUBMITS,
             )?,
             container_vms: gauges(
                 registry,
                 "berth_scheduler_container_vms",
-                "Container VMs in the fleet, by state.",
+                "Container VMs in the cell, by state.",
                 "state",
                 &VM_STATES,
             )?,
             hosts: gauges(
                 registry,
                 "berth_scheduler_hosts",
-                "Hosts in the fleet, by state; one in maintenance counts as connected or silent too.",
+                "Hosts in the cell. `state` is `connected`, `silent` (unresponsive) or \
+                 `maintenance`. A host in maintenance is also counted as connected or silent.",
                 "state",
                 &HOST_STATES,
             )?,
             pending: gauge(
                 registry,
                 "berth_scheduler_pending",
-                "Container VMs that wait for a datastore or a host.",
+                "Container VMs waiting for a datastore or a host.",
             )?,
             node_sessions: gauge(
                 registry,
@@ -156,50 +163,52 @@ impl SchedulerMetrics {
             sessions_ended: counters(
                 registry,
                 "berth_scheduler_node_sessions_ended_total",
-                "Node sessions that ended here, by why.",
+                "Node sessions with this replica that ended. `reason` is `closed`, `broken` \
+                 (connection or protocol error), `replaced` (by a newer session), `redirected` (to \
+                 another replica) or `silent` (the node was unresponsive).",
                 "reason",
                 &ENDS,
             )?,
             registrations_refused: counter(
                 registry,
                 "berth_scheduler_registrations_refused_total",
-                "Registrations of nodes that could not stand.",
+                "Node registrations that were rejected.",
             )?,
             registrations_redirected: counter(
                 registry,
                 "berth_scheduler_registrations_redirected_total",
-                "Registrations of nodes that were sent to another replica.",
+                "Node registrations redirected to another replica.",
             )?,
             handshakes_failed: counter(
                 registry,
                 "berth_scheduler_node_handshakes_failed_total",
-                "Connections to the nodes listener that did not become a registration.",
+                "Connections to the listener for nodes that ended before a registration.",
             )?,
             assignments: counter(
                 registry,
                 "berth_scheduler_assignments_total",
-                "Assignments that were sent to nodes.",
+                "Assignments sent to nodes.",
             )?,
             assignments_whole: counter(
                 registry,
                 "berth_scheduler_assignments_whole_total",
-                "Assignments that were sent whole, not as a difference.",
+                "Assignments sent in full instead of as a difference.",
             )?,
             reports: counter(
                 registry,
                 "berth_scheduler_reports_total",
-                "Reports of nodes that were committed.",
+                "Node reports committed to the log.",
             )?,
             hosts_silenced: counter(
                 registry,
                 "berth_scheduler_hosts_silenced_total",
-                "Hosts that this leader found silent past the timer.",
+                "Times that this leader marked a host as unresponsive after a timeout.",
             )?,
             hosts_awaited: gauge(
                 registry,
                 "berth_scheduler_hosts_awaited",
-                "Hosts that have yet to say what runs there since the cell was restored; while \
-                 there are any, nothing is started, stopped or deleted.",
+                "Hosts that have not answered the roll call after a restore. While this is above \
+                 0, nothing is started, stopped or deleted.",
             )?,
             datastores: DatastoreMetrics::register(registry)?,
             availability: AvailabilityMetrics::register(registry)?,
@@ -207,82 +216,86 @@ impl SchedulerMetrics {
             apply_seconds: histogram(
                 registry,
                 "berth_scheduler_apply_seconds",
-                "Time to apply one command to the fleet.",
+                "Seconds to apply one command to the replicated state.",
                 prometheus::exponential_buckets(0.000_001, 4.0, 10)?,
             )?,
             plan_seconds: histogram(
                 registry,
                 "berth_scheduler_plan_seconds",
-                "Time to make one plan.",
+                "Seconds to compute one plan.",
                 prometheus::exponential_buckets(0.000_01, 4.0, 10)?,
             )?,
             sync_seconds: histogram(
                 registry,
                 "berth_scheduler_mirror_sync_seconds",
-                "Time to bring a planner's mirror up to the newest fleet, in seconds.",
+                "Seconds to update a planner's placement index to the newest state.",
                 prometheus::exponential_buckets(0.000_001, 4.0, 12)?,
             )?,
             conflicts: counters(
                 registry,
                 "berth_scheduler_plan_conflicts_total",
-                "Decisions that apply rejected because something else was quicker, by what they \
-                 were about. Each is decided again.",
+                "Placement decisions rejected because of a concurrent change. Each is retried. \
+                 `planner` is `container_vms` or `placements` (reservations).",
                 "planner",
                 &PLANNERS,
             )?,
             placement_decisions: counter(
                 registry,
                 "berth_scheduler_placement_decisions_total",
-                "Decisions on items of placement requests here, those made again too.",
+                "Decisions that this replica made on items of placement requests, including \
+                 retries.",
             )?,
             placement_outcomes: counters(
                 registry,
                 "berth_scheduler_placement_items_total",
-                "Items of placement requests that were decided here for good, by outcome: held, \
-                 told in a dry run, or refused.",
+                "Items of placement requests with a final decision on this replica. `outcome` is \
+                 `held` (reserved), `told` (returned by a dry run) or `refused`.",
                 "outcome",
                 &PLACEMENT_OUTCOMES,
             )?,
             placement_requests: counters(
                 registry,
                 "berth_scheduler_placement_requests_total",
-                "Placement requests through this replica, by outcome.",
+                "Placement requests through this replica, by outcome. `full` means too many in \
+                 flight, and `unknown` means that the request may or may not be committed.",
                 "outcome",
                 &PLACEMENT_REQUESTS,
             )?,
             placement_seconds: histogram(
                 registry,
                 "berth_scheduler_placement_request_seconds",
-                "From a placement request to its answer, in seconds.",
+                "Seconds from receiving a placement request to its response.",
                 prometheus::exponential_buckets(0.000_25, 2.0, 16)?,
             )?,
             placement_turn_seconds: histogram(
                 registry,
                 "berth_scheduler_placement_turn_seconds",
-                "Time to decide once for all placement requests that are there, in seconds.",
+                "Seconds for one round of decisions over the queued placement requests.",
                 prometheus::exponential_buckets(0.000_01, 4.0, 10)?,
             )?,
             placement_queue: gauge(
                 registry,
                 "berth_scheduler_placement_queue_items",
-                "Items of placement requests that wait for a decision here.",
+                "Items of placement requests waiting for a decision on this replica.",
             )?,
             placement_commands: gauge(
                 registry,
                 "berth_scheduler_placement_commands",
-                "Commands with decisions on placement requests that are under way from here.",
+                "Commands with placement decisions that this replica has proposed and that are \
+                 still in flight.",
             )?,
             mailbox: gauges(
                 registry,
                 "berth_actor_mailbox_messages",
-                "Messages that wait in the mailboxes of a kind of actor.",
+                "Messages queued in the mailboxes of a scheduler's actors, by actor type.",
                 "actor",
                 &ACTORS,
             )?,
             mailbox_dropped: counters(
                 registry,
                 "berth_actor_mailbox_dropped_total",
-                "Messages that found a mailbox full or its actor gone, by kind of actor.",
+                "Messages dropped because the mailbox was full or the actor had stopped, by actor \
+                 type.",
                 "actor",
                 &ACTORS,
             )?,

@@ -1,8 +1,8 @@
-//! Container VMs of one node: what state they are in, how long their starts take, what each uses.
+//! Metrics of a node's container VMs: their states, start times and resource usage.
 //!
-//! Promises: the series of a container VM vanish with its run; boots, exits and states show before their
-//! first event. Series per container VM are right here and only here: a host has hundreds of them, a
-//! cell has a hundred thousand.
+//! Guarantees: the series of a container VM are removed when its run ends. The series of boots,
+//! exits and states exist from startup. Only nodes export series per container VM, because a host
+//! has hundreds of container VMs and a cell has a hundred thousand.
 
 use prometheus::{
     CounterVec, GaugeVec, HistogramOpts, HistogramVec, IntCounterVec, IntGaugeVec, Opts, Registry,
@@ -44,6 +44,7 @@ pub struct VmMetrics {
     each: Each,
 }
 
+/// The metrics that have one series per container VM.
 #[derive(Clone)]
 struct Each {
     cpu: CounterVec,
@@ -94,51 +95,61 @@ impl VmMetrics {
         };
         let silent = prometheus::IntCounter::new(
             "berth_node_vm_agents_silent_total",
-            "Guest agents that were not heard in time while asked.",
+            "Times that a guest agent did not respond in time.",
         )?;
         registry.register(Box::new(silent.clone()))?;
         let stalls = prometheus::IntCounter::new(
             "berth_node_vm_stalls_total",
-            "Times that a container VM was found halted because its disk could not be written.",
+            "Times that a container VM was found paused because a write to its disk failed.",
         )?;
         registry.register(Box::new(stalls.clone()))?;
         let hypervisors = prometheus::IntGauge::new(
             "berth_node_hypervisor_processes",
-            "Machines that run, each one hypervisor process.",
+            "Running hypervisor processes, one per VM.",
         )?;
         registry.register(Box::new(hypervisors.clone()))?;
         let metrics = VmMetrics {
             states: gauges(
                 "berth_node_vm_states",
-                "Container VMs that this node runs, by state.",
+                "Container VMs on this node, by state. `adopting` means that a restarted node is \
+                 reconnecting to the VM.",
                 &["state"],
             )?,
             start_phases: phases(
                 "berth_node_vm_start_seconds",
-                "Time that parts of a container VM's start take, by phase.",
+                "Seconds spent in each phase of a container VM's start. `phase` is `delta` (create \
+                 the delta disk), `queue` (wait for other boots), `launch` (start the hypervisor), \
+                 `boot` (until the guest agent responds), `setup` (until the process starts) or \
+                 `total`.",
             )?,
             end_phases: phases(
                 "berth_node_vm_end_seconds",
-                "Time that parts of a container VM's end take, from its process's end on, by phase.",
+                "Seconds spent in each phase after a container's process exits. `phase` is \
+                 `power_off` (the VM powers off), `record` (store the exit status) or `tell` \
+                 (report it).",
             )?,
             starts: counters(
                 "berth_node_vm_starts_total",
-                "Runs that began on this node, by outcome.",
+                "Runs on this node. `outcome` is `started`, `failed`, or `adopted` (the VM was \
+                 already running).",
                 &["outcome"],
             )?,
             exits: counters(
                 "berth_node_vm_exits_total",
-                "Processes of container VMs that ended, by whether the code was 0.",
+                "Container processes that exited. `result` is `success` for exit code 0, otherwise \
+                 `failure`.",
                 &["result"],
             )?,
             migrations: counters(
                 "berth_node_vm_migrations_total",
-                "Live migrations that this node settled, by its side and their outcome.",
+                "Finished live migrations that involved this node. `side` is `source` or `target`. \
+                 `outcome` is `moved`, or `stayed` if the VM remained on the source.",
                 &["side", "outcome"],
             )?,
             migration_phases: phases(
                 "berth_node_vm_migration_seconds",
-                "Time that parts of the live migrations to this node took, by phase.",
+                "Duration in seconds of live migrations to this node. `phase` is `downtime` (the \
+                 guest is paused) or `total`.",
             )?,
             silent,
             stalls,
@@ -286,39 +297,40 @@ impl Each {
         Ok(Each {
             cpu: counters(
                 "berth_node_vm_cpu_seconds_total",
-                "CPU time of the container's processes since they started.",
+                "CPU seconds used by the container's processes in this run. `container` is the \
+                 container's id and `name` is its name.",
                 &[],
             )?,
             memory: gauges(
                 "berth_node_vm_memory_bytes",
-                "Memory of the container's processes.",
+                "Memory in bytes used by the container's processes.",
                 &[],
             )?,
             memory_limit: gauges(
                 "berth_node_vm_memory_limit_bytes",
-                "Memory that the container's processes may use.",
+                "Memory limit of the container in bytes.",
                 &[],
             )?,
             processes: gauges("berth_node_vm_processes", "Processes in the container.", &[])?,
             disk: counters(
                 "berth_node_vm_disk_bytes_total",
-                "Bytes that the container moved from and to its disks, by direction.",
+                "Bytes of the container's disk I/O. `direction` is `read` or `written`.",
                 &["direction"],
             )?,
             network: counters(
                 "berth_node_vm_network_bytes_total",
-                "Bytes that the container moved over its network, by direction.",
+                "Bytes of the container's network traffic. `direction` is `received` or `sent`.",
                 &["direction"],
             )?,
-            log: gauges("berth_node_vm_log_bytes", "Size of the output log of the run.", &[])?,
+            log: gauges("berth_node_vm_log_bytes", "Size of the run's output log in bytes.", &[])?,
             hypervisor_cpu: counters(
                 "berth_node_vm_hypervisor_cpu_seconds_total",
-                "CPU time of the hypervisor process, its guest's work included.",
+                "CPU seconds used by the hypervisor process, including the guest.",
                 &[],
             )?,
             hypervisor_memory: gauges(
                 "berth_node_vm_hypervisor_memory_bytes",
-                "Resident memory of the hypervisor process, its guest's included.",
+                "Resident memory of the hypervisor process in bytes, including guest memory.",
                 &[],
             )?,
         })

@@ -84,7 +84,7 @@ fn docker_refuses_options(docker: &Docker) {
         (&["--network", "host"], &["NetworkMode"]),
         (&["--pid", "host"], &["PidMode"]),
         (&["--network", "nowhere"], &["network nowhere not found"]),
-        (&["-p", "80:80/sctp"], &["sctp", "tcp and udp"]),
+        (&["-p", "80:80/sctp"], &["sctp", "tcp or udp"]),
         (&["--device", "/dev/ttyUSB0"], &["Devices"]),
         (&["--mount", "type=volume,dst=/data,volume-opt=size=1g"], &["\"size\"", "Capacity"]),
         (&["--volume-driver", "nfs", "-v", "data:/data"], &["plugin \"nfs\" not found"]),

@@ -58,7 +58,7 @@ fn containers_share_a_volume_on_nfs_and_outlive_its_server() {
     claim("a start that needs it is given up, and says why");
     let late = docker.run(&[&["run", "--name", "late"][..], &mount, &["true"]].concat());
     let address = server.url.split('/').nth(2).expect("an address");
-    let reason = format!("NFS server {address} does not answer");
+    let reason = format!("NFS server {address} does not respond");
     assert!(late.code != Some(0) && late.stderr.contains(&reason), "{late:?}");
     server.resume();
 

@@ -1,51 +1,52 @@
-//! The command line of `cargo xtask`, read by hand: an argument parser would be the largest crate
-//! that a newcomer has to wait for.
+//! The command line of `cargo xtask`. It is parsed by hand, because an argument parser would be the
+//! largest dependency to compile.
 //!
-//! Unknown options are errors, but behind `up`, `bench-etcd` and `suites`, which pass theirs on.
+//! Unknown options are errors, except after `up`, `bench-etcd` and `suites`, which pass them on.
 
 use std::ffi::OsString;
 
 use anyhow::{Context, Result, bail};
 
 pub const USAGE: &str = "\
-Build steps of berth.
+Build, test and package berth.
 
 usage: cargo xtask COMMAND [--no-install] ...
 
 commands:
   up [--release] [ARGUMENTS]
-                           install what is missing, build, and run `berth up ARGUMENTS` with a busybox
-                           image; --release builds the fully optimised binary, with its benchmarks
-  test [FILTERS]           everything that must pass, real guests included; FILTERS are parts of
-                           names of tests
-  test --quick             formatting, lints and the tests without guests
-  test --long [FILTERS]    the same tests with full counts, and more; hours, in the parts listed below
-  test --part PART         one part of --long; may be given several times
-  bench-etcd [ARGUMENTS]   build for release and measure writes beside etcd, which is unpacked into
-                           the cache; ARGUMENTS are those of `berth bench etcd`, such as --json
+                           install missing packages, build, and run `berth up ARGUMENTS` with a
+                           busybox image; --release builds the optimised binary, with benchmarks
+  test [FILTERS]           run all required checks, including tests with real guests; FILTERS are
+                           substrings of test names
+  test --quick             check formatting, and run the lints and the tests without guests
+  test --long [FILTERS]    run the tests with full counts, and additional ones; takes hours, in the
+                           parts listed below
+  test --part PART         run one part of --long; can be repeated
+  bench-etcd [ARGUMENTS]   build for release and compare writes with etcd, which is unpacked into
+                           the cache; ARGUMENTS go to `berth bench etcd`, such as --json
   suites [NAME...] [--host tcp://...] [--registry HOST:PORT]
                            run the public suites for Docker's API, the Docker clients, Ansible and
-                           Testcontainers against an endpoint that is up, which loses its containers;
-                           `suites --help` has the rest
-  suites --data DIR        run the outside data sets in DIR (docs/data-sets.md); needs no endpoint
-  package [--dev]          build the Debian package and the tarball; print where. --dev packs the
-                           development build, which is slower and takes a third of the time to build
-  lab [--dev]              install that package on a Debian 13 VM with systemd, NFS, a watchdog and
+                           Testcontainers against a running endpoint; this removes the endpoint's
+                           containers. See `suites --help` for more options
+  suites --data DIR        run the external data sets in DIR (docs/data-sets.md); needs no endpoint
+  package [--dev]          build the Debian package and the tarball, and print their paths; --dev
+                           packages the slower development build, in a third of the time
+  lab [--dev]              install the package on a Debian 13 VM with systemd, NFS, a watchdog and
                            nested KVM, and test it there; needs root
-  images                   make the images busybox, hello-world, debian, redis, nginx, postgres,
-                           python, openjdk, fio; print where
-  assets [--refresh]       prepare the guest's kernel and initramfs; print where
-                           (--refresh looks for a newer kernel package)
-  env                      prepare what the tests need; print it as lines for a shell to eval
+  images                   build the images busybox, hello-world, debian, redis, nginx, postgres,
+                           python, openjdk and fio, and print their directory
+  assets [--refresh]       prepare the guest kernel and initramfs, and print their directory;
+                           --refresh checks for a newer kernel package
+  env                      prepare the test fixtures, and print their variables for a shell to eval
 
 options:
-  --no-install             never install packages; say what is missing instead. Packages that are
-                           only unpacked into the cache are still downloaded.
+  --no-install             list missing packages instead of installing them. Packages that are only
+                           unpacked into the cache are still downloaded.
 
 environment:
-  BERTH_CACHE              the cache; default $XDG_CACHE_HOME/berth or ~/.cache/berth
-  CARGO_TARGET_DIR         honoured, as Cargo does
-  BERTH_ACCELERATOR        kvm: the node's tests execute real guests with it; default tcg
+  BERTH_CACHE              cache directory; default $XDG_CACHE_HOME/berth or ~/.cache/berth
+  CARGO_TARGET_DIR         Cargo's target directory
+  BERTH_ACCELERATOR        accelerator for guests in the node's tests: kvm or tcg; default tcg
 ";
 
 #[derive(Debug, PartialEq, Eq)]
@@ -135,7 +136,7 @@ fn test(rest: Vec<OsString>) -> Result<Command> {
     let (mut quick, mut long) = (false, false);
     let mut rest = rest.into_iter().map(|argument| argument.into_string().ok());
     while let Some(argument) = rest.next() {
-        let argument = argument.context("test names are valid UTF-8")?;
+        let argument = argument.context("test names must be valid UTF-8")?;
         match argument.as_str() {
             NO_INSTALL => install = false,
             "--quick" => quick = true,
@@ -150,10 +151,10 @@ fn test(rest: Vec<OsString>) -> Result<Command> {
         }
     }
     if (quick || !options.parts.is_empty()) && !options.filters.is_empty() {
-        bail!("test: names of tests exclude --quick and --part");
+        bail!("test: filters cannot be combined with --quick or --part");
     }
     options.length = match (quick, long || !options.parts.is_empty()) {
-        (true, true) => bail!("test: --quick excludes --long and --part"),
+        (true, true) => bail!("test: --quick cannot be combined with --long or --part"),
         (true, false) => Length::Quick,
         (false, true) => Length::Long,
         (false, false) => Length::Ordinary,

@@ -28,7 +28,7 @@ pub fn prepare(
         })?;
     let agent =
         steps.step("guest agent", "fix the crate berth-guest", || workspace.build_guest())?;
-    steps.step("initramfs", "see which module or file is named below", || {
+    steps.step("initramfs", "see the module or file named below", || {
         let bytes = fs::read(&agent).with_context(|| format!("cannot read {}", agent.display()))?;
         assemble(cache, &kernel, &bytes)
     })

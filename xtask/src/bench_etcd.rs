@@ -23,7 +23,7 @@ pub fn run(install: bool, arguments: Vec<OsString>) -> Result<()> {
         }
         let unpacked = Apt::new(install).unpacked(&Cache::open()?, PACKAGE, false)?;
         let file = unpacked.join("usr/bin/etcd");
-        file.exists().then_some(file).with_context(|| format!("{PACKAGE} brings no etcd"))
+        file.exists().then_some(file).with_context(|| format!("{PACKAGE} does not contain etcd"))
     })?;
     let berth = steps.step("berth", "see Cargo's messages above", || {
         Apt::new(install).ensure(&tools::to_build_release())?;

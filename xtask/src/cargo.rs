@@ -1,5 +1,5 @@
-//! What is asked of Cargo: where the workspace and its target directory are, and to build, check and
-//! test. The same Cargo that runs us is used, with the user's own settings.
+//! Runs Cargo to locate the workspace and its target directory, and to build, check and test. It
+//! uses the Cargo that started xtask, with the user's settings.
 
 use std::env;
 use std::ffi::OsString;
@@ -57,7 +57,7 @@ impl Workspace {
         cargo.args(["metadata", "--no-deps", "--format-version", "1"]);
         cargo.current_dir(env!("CARGO_MANIFEST_DIR"));
         let answer: Value = serde_json::from_str(&capture(&mut cargo)?)
-            .context("cargo metadata answered with something else than JSON")?;
+            .context("cargo metadata printed invalid JSON")?;
         let path = |key: &str| {
             let text = answer.get(key).and_then(Value::as_str);
             text.map(PathBuf::from).with_context(|| format!("cargo metadata lacks {key}"))
@@ -71,13 +71,13 @@ impl Workspace {
         let built = self.target.join("debug/deps").is_dir();
         let needed = if built { BUILT_GIB } else { FRESH_GIB };
         let disk = rustix::fs::statvfs(&self.root).with_context(|| {
-            format!("cannot ask how full the disk of {} is", self.root.display())
+            format!("cannot get the free space of {}", self.root.display())
         })?;
         let free = (disk.f_bavail * disk.f_frsize) >> 30;
         if free < needed {
             say(&format!(
-                "only {free} GiB are free where the sources are, and this takes up to {needed}: should \
-                 something fail oddly, make room and try again"
+                "only {free} GiB are free on the disk with the sources, and this needs up to \
+                 {needed} GiB; if a step fails unexpectedly, free some space and try again"
             ));
         }
         Ok(())

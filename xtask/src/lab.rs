@@ -23,7 +23,7 @@ const BOOTS: usize = 3;
 const BOOT_TIMEOUT_SECONDS: &str = "3600";
 
 pub fn run(install: bool, dev: bool) -> Result<()> {
-    ensure!(is_root(), "the lab's image is built by root; run this with sudo");
+    ensure!(is_root(), "building the lab image needs root; run this with sudo");
     let (mut steps, apt) = (Steps::new(), Apt::new(install));
     let (workspace, cache) = (Workspace::find()?, Cache::open()?);
     apt.ensure(&tools::to_run_lab())?;
@@ -60,7 +60,7 @@ pub fn run(install: bool, dev: bool) -> Result<()> {
                 boot(&image, &work)?;
             }
             let status =
-                fs::read_to_string(&status).context("the scenario did not come to its end")?;
+                fs::read_to_string(&status).context("the scenario did not finish")?;
             ensure!(status.trim() == "0", "the scenario failed");
             fs::remove_file(work.join("root.qcow2"))?;
             Ok(())
@@ -88,6 +88,6 @@ fn boot(image: &Path, work: &Path) -> Result<()> {
     let mut errors = String::new();
     child.stderr.take().context("no pipe")?.read_to_string(&mut errors)?;
     let status = child.wait()?;
-    ensure!(status.success(), "the lab host ended with {status}: {errors}");
+    ensure!(status.success(), "the lab host exited with {status}: {errors}");
     Ok(())
 }

@@ -1,9 +1,9 @@
-//! `cargo xtask`: the steps around building berth that Cargo has no word for.
+//! `cargo xtask`: the build steps that Cargo does not cover.
 //!
-//! It installs what is missing on the machine, unpacks the guest's kernel, builds the guest agent and
-//! its initramfs, makes real images to try and test with, and runs everything that must pass.
-//! Progress goes to standard error; only an answer that a script may want goes to standard output.
-//! Of berth's own crates it uses only `berth-assets`, so that it is quick to build and works while they do not.
+//! It installs missing packages, unpacks the guest kernel, builds the guest agent and its
+//! initramfs, builds images for trials and tests, and runs all required checks. Progress goes to
+//! standard error, and only results for scripts go to standard output. Of berth's crates it depends
+//! only on `berth-assets`, so it builds quickly and works while the others do not compile.
 
 #![allow(clippy::print_stdout, reason = "a command line program answers on standard output")]
 

@@ -34,7 +34,8 @@ impl Program {
             say(&format!("fetching {name} {version} (into the cache, not installed)"));
             // Not published under another name: such an environment holds its own path.
             self.install(&environment).with_context(|| {
-                format!("cannot make {}; is the Python index reachable?", environment.display())
+                format!("cannot create {}; check that the Python package index is \
+                     reachable", environment.display())
             })?;
         }
         Ok(program)

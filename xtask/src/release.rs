@@ -50,11 +50,11 @@ fn check_history(repository: &Path, commit: &str) -> Result<()> {
     let mut ask = git(repository);
     ask.args(["cat-file", "-e", &format!("{commit}^{{commit}}")]);
     let found =
-        ask.output().context("cannot run git, which has the sources of the last release")?;
+        ask.output().context("cannot run git to get the sources of the previous release")?;
     anyhow::ensure!(
         found.status.success(),
-        "the previous release is built from commit {commit}, which is not in the history of {}: fetch \
-         all of it (`git fetch --unshallow`), or test without --long",
+        "the previous release is built from commit {commit}, which is not in the history of {}; \
+         fetch the full history (`git fetch --unshallow`), or test without --long",
         repository.display()
     );
     Ok(())

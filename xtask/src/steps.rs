@@ -1,4 +1,4 @@
-//! Steps with names and durations, told as they run and once more as a table.
+//! Named, timed steps. Each is printed as it runs, and again in a summary table.
 
 use std::time::{Duration, Instant};
 

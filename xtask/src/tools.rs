@@ -1,6 +1,5 @@
-//! The programs of other projects that berth needs, each with the Debian package that brings it and
-//! the reason why. What is decided by is the program, not the package: a machine may have it from
-//! elsewhere.
+//! The external programs that berth needs, each with its Debian package and its purpose. The check
+//! looks for the program and not the package, because it may be installed another way.
 
 use crate::packages::{QEMU, Tool};
 
@@ -8,11 +7,13 @@ use crate::packages::{QEMU, Tool};
 pub fn to_run() -> Vec<Tool> {
     let mut tools = vec![
         tool(QEMU, "qemu-system-x86", "runs each container as a virtual machine"),
-        tool("qemu-img", "qemu-utils", "makes the writable disk of a container VM"),
-        tool("qemu-storage-daemon", "qemu-system-common", "opens volumes that no container has"),
-        tool("mkfs.ext4", "e2fsprogs", "formats writable disks"),
+        tool("qemu-img", "qemu-utils", "creates the delta disk of a container VM"),
+        tool("qemu-storage-daemon", "qemu-system-common", "opens volumes that no container is \
+             using"),
+        tool("mkfs.ext4", "e2fsprogs", "formats delta disks and volumes"),
         tool("ip", "iproute2", "gives every host of `berth up` a network namespace"),
-        tool("nft", "nftables", "lets guests out of these namespaces, and nobody in"),
+        tool("nft", "nftables", "lets guests connect out of these namespaces, and blocks inbound \
+             connections"),
     ];
     tools.extend(to_make_assets());
     tools
@@ -25,15 +26,15 @@ pub fn to_build_release() -> Vec<Tool> {
 
 /// What making the initramfs needs.
 pub fn to_make_assets() -> Vec<Tool> {
-    vec![tool("xz", "xz-utils", "unpacks kernel modules, which newer kernels compress")]
+    vec![tool("xz", "xz-utils", "decompresses the modules of newer kernels")]
 }
 
 /// What making images needs.
 pub fn to_make_images() -> Vec<Tool> {
     let mut tools =
-        vec![tool("mmdebstrap", "mmdebstrap", "makes the Debian file systems of images")];
+        vec![tool("mmdebstrap", "mmdebstrap", "builds the Debian file systems of images")];
     if !crate::packages::is_root() {
-        tools.push(tool("newuidmap", "uidmap", "lets mmdebstrap work without being root"));
+        tools.push(tool("newuidmap", "uidmap", "lets mmdebstrap run without root"));
     }
     tools
 }
@@ -41,9 +42,11 @@ pub fn to_make_images() -> Vec<Tool> {
 /// What `cargo xtask test --quick` needs.
 pub fn to_test_without_guests() -> Vec<Tool> {
     let mut tools = to_run();
-    tools.push(tool("unsquashfs", "squashfs-tools", "reads the disks that berth makes of images"));
-    tools.push(tool("curl", "curl", "asks the API and reads metrics"));
-    tools.push(tool("virtualenv", "virtualenv", "keeps ruff and schemathesis apart"));
+    tools.push(tool("unsquashfs", "squashfs-tools", "reads the base disks that berth builds from \
+         images"));
+    tools.push(tool("curl", "curl", "queries the API and reads metrics"));
+    tools.push(tool("virtualenv", "virtualenv", "creates virtual environments for ruff and \
+         schemathesis"));
     tools
 }
 
@@ -52,9 +55,10 @@ pub fn to_test() -> Vec<Tool> {
     let mut tools = to_test_without_guests();
     tools.extend(to_make_images());
     tools.extend(to_build_release());
-    tools.push(tool("git", "git", "has the sources of the last release"));
-    tools.push(tool("perl", "perl-base", "speaks with containers from outside"));
-    tools.push(tool("docker-compose", "docker-compose", "is Compose as it was before the plugin"));
+    tools.push(tool("git", "git", "provides the sources of the previous release"));
+    tools.push(tool("perl", "perl-base", "connects to containers from outside"));
+    tools.push(tool("docker-compose", "docker-compose", "is the standalone Compose that preceded \
+         the plugin"));
     tools
 }
 
@@ -62,10 +66,10 @@ pub fn to_test() -> Vec<Tool> {
 pub fn to_run_suites() -> Vec<Tool> {
     let mut tools = to_make_images();
     tools.extend([
-        tool("virtualenv", "virtualenv", "keeps the Python packages of the suites apart"),
-        tool("curl", "curl", "asks the endpoint in podman's tests"),
-        tool("jq", "jq", "reads the answers in podman's tests"),
-        tool("file", "file", "tells archives from text in podman's tests"),
+        tool("virtualenv", "virtualenv", "creates a virtual environment for the suites"),
+        tool("curl", "curl", "queries the endpoint in podman's tests"),
+        tool("jq", "jq", "parses the responses in podman's tests"),
+        tool("file", "file", "detects file types in podman's tests"),
     ]);
     tools
 }

@@ -26,7 +26,7 @@ pub fn up(install: bool, release: bool, arguments: Vec<OsString>) -> Result<()> 
         false => (Profile::Minimal, Vec::new()),
     };
     tools.extend(tools::to_run());
-    steps.step("programs", "install what is named below and try again", || {
+    steps.step("programs", "install the packages named below and try again", || {
         Apt::new(install).ensure(&tools)
     })?;
     // Neither build keeps two cores busy to its end.

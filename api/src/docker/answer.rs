@@ -1,4 +1,4 @@
-//! Answers of the Docker endpoint, and the headers that all of them carry.
+//! Responses of the Docker endpoint, and the headers that all of them carry.
 
 use super::error::DockerError;
 use bytes::Bytes;

@@ -1,4 +1,4 @@
-//! One request: its version, route and query, then who answers it.
+//! One request: parses its version, route and query, and dispatches it to its handler.
 
 use super::answer::{self, Answer};
 use super::error::DockerError;
@@ -61,9 +61,9 @@ pub(super) async fn answer(
     let status = answer.status();
     metrics.answered(DOCKER, verb, route, status.as_u16(), begun.elapsed().as_secs_f64());
     if status.is_server_error() && status != StatusCode::NOT_IMPLEMENTED {
-        tracing::warn!(%method, route, status = status.as_u16(), "a Docker request failed");
+        tracing::warn!(%method, route, status = status.as_u16(), "Docker request failed");
     } else {
-        tracing::debug!(%method, route, status = status.as_u16(), "a Docker request was answered");
+        tracing::debug!(%method, route, status = status.as_u16(), "Docker request completed");
     }
     answer::add_engine_headers(answer.headers_mut());
     answer
@@ -227,7 +227,7 @@ impl Call {
         let name = &self.docker.endpoint;
         let endpoint = reading.fleet.endpoint_named(name).map(|endpoint| endpoint.id);
         let endpoint = endpoint.ok_or_else(|| {
-            DockerError::unavailable(format!("the endpoint {name} is not set up yet; try again"))
+            DockerError::unavailable(format!("endpoint {name} is not set up yet; try again"))
         })?;
         Ok(View { fleet: reading.fleet, endpoint })
     }
@@ -268,8 +268,8 @@ impl Call {
         self.body(limit).await.map_err(|mut error| {
             if error.status == hyper::StatusCode::PAYLOAD_TOO_LARGE {
                 error.message = format!(
-                    "environment, arguments and other settings are over the limit of {} KiB \
-                     together; pass large values in a file with `docker cp` or a volume",
+                    "environment, arguments and other settings together exceed the limit of {} \
+                     KiB; pass large values in a file with `docker cp` or a volume",
                     limit >> 10
                 );
             }
@@ -302,7 +302,8 @@ pub(super) async fn submit_to(
     body: CommandBody,
 ) -> Result<Accepted, SubmitError> {
     let request_id = RequestId::random(&mut rand::rng());
-    tracing::debug!(request = %request_id, command = body.name(), "a Docker client asks");
+    tracing::debug!(request = %request_id, command = body.name(), "submitting a command for a \
+         Docker client");
     let wish = Wish {
         principal: caller.principal.clone(),
         endpoint,

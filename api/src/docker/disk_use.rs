@@ -1,5 +1,5 @@
-//! `docker system df`, and how much writable layers take: known to the hosts that reach them, as is what
-//! volumes take.
+//! `docker system df`, and the sizes of writable layers. The hosts that can access the disks report
+//! the sizes of layers and volumes.
 
 use super::answer::{self, Answer};
 use super::call::{Call, View};
@@ -64,7 +64,7 @@ pub(super) async fn sizes<'a>(
             Ok(Some(Piece::DiskUse(sizes))) => Some((containers, sizes)),
             Ok(_) => None,
             Err(error) => {
-                tracing::warn!(%error, "a host does not tell how much its containers take");
+                tracing::warn!(%error, "cannot get the disk usage of containers from a host");
                 None
             }
         }

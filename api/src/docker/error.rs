@@ -1,4 +1,4 @@
-//! Errors of the Docker endpoint, and the one place that maps trouble to Docker's status codes.
+//! Errors of the Docker endpoint, and the only mapping from errors to Docker's status codes.
 
 use super::fields::Refused;
 use super::translate::Invalid;
@@ -126,8 +126,8 @@ impl From<SubmitError> for DockerError {
             SubmitError::LowSpace => Self::new(StatusCode::INSUFFICIENT_STORAGE, error.to_string()),
             // Clients of Docker have no keys to ask again with.
             SubmitError::Unknown => Self::unavailable(
-                "the cell lost its leader meanwhile, so it is not known whether this was done; look \
-                 before you ask again",
+                "the cell lost its leader during the request, so the outcome is unknown; check \
+                 whether it took effect before you retry",
             ),
             SubmitError::NoLeader | SubmitError::Stopped => Self::unavailable(error.to_string()),
         }
@@ -262,7 +262,7 @@ mod tests {
     fn who_has_no_key_is_not_told_to_ask_again_with_it() {
         let told = DockerError::from(SubmitError::Unknown);
         assert_eq!(told.status, StatusCode::SERVICE_UNAVAILABLE);
-        assert!(told.message.contains("not known") && !told.message.contains("key"), "{told}");
+        assert!(told.message.contains("outcome is unknown") && !told.message.contains("key"), "{told}");
     }
 
     #[test]

@@ -1,7 +1,7 @@
-//! `GET /events`: what happened to an endpoint's containers and images, and what happens from now on.
+//! `GET /events`: past and live events of an endpoint's containers and images.
 //!
-//! Promises: a stream that cannot go on is cut, so that its client asks another scheduler; also one on a
-//! scheduler that hears nothing of its cell any more.
+//! Guarantees: a stream that cannot continue is aborted, so that its client retries on another
+//! scheduler. This includes streams on a scheduler that has lost contact with its cell.
 
 use super::answer::{self, Answer, BodySender};
 use super::call::Call;
@@ -23,7 +23,7 @@ const LOOK: Duration = Duration::from_secs(1);
 /// In so many looks in a row there may be none: an election is over sooner.
 const LOOKS_MAX: u32 = 5;
 
-/// What a client wants to hear; times in nanoseconds since 1970.
+/// The events that a client requested. Times are in nanoseconds since 1970.
 struct Wanted {
     endpoint: EndpointId,
     since: Option<u64>,
@@ -31,7 +31,7 @@ struct Wanted {
     filters: Filters,
 }
 
-/// The client is gone, or has all it asked for.
+/// The client has disconnected, or has received all requested events.
 struct Over;
 
 pub(super) async fn follow(call: Call) -> Result<Answer, DockerError> {
@@ -56,12 +56,13 @@ pub(super) async fn follow(call: Call) -> Result<Answer, DockerError> {
             () = call.peer.hung_up() => None,
             () = call.dismissed() => None,
             () = stopped(call.docker.stop.clone()) => Some("this scheduler is shutting down"),
-            () = leaderless(&call.docker.scheduler) => Some("this scheduler is cut off from its cell"),
+            () = leaderless(&call.docker.scheduler) => Some("this scheduler has lost contact with \
+                 its cell"),
         };
         if let Some(cut) = cut {
             // A client must see that there is more to tell, and ask another scheduler.
             if sender.send(Err(io::Error::other(cut))).await.is_err() {
-                tracing::debug!("a client of events left while they were cut");
+                tracing::debug!("events client disconnected while its stream was being aborted");
             }
         }
     });
@@ -124,7 +125,8 @@ impl Wanted {
             let is_last = end.is_some_and(|end| end <= Instant::now());
             let fleet = fleets.borrow_and_update().clone();
             let Ok(happenings) = fleet.happenings_after(index) else {
-                return Some("more happened at once than is remembered");
+                return Some("the event stream fell behind, and the missed events are no longer \
+                     stored");
             };
             for happening in happenings {
                 self.tell(happening, sender).await.ok()?;

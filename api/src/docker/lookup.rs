@@ -1,5 +1,5 @@
-//! What a client means by a name: a container by id, name or the start of its id; an image by
-//! reference or id; a network by id, name or the start of its id.
+//! Resolves the names in requests. Containers and networks are found by id, name or id prefix, and
+//! images by reference or id.
 
 use super::call::View;
 use super::error::DockerError;

@@ -1,15 +1,16 @@
-//! The Docker endpoint: what the stock `docker` client and its kin speak to.
+//! The Docker endpoint: the API that the stock `docker` client and compatible tools use.
 //!
 //! ```text
 //!  server ── a connection ──► call: version, route, query ──► system | images | containers | volumes | events
 //!                                      routes, fields               │            │
 //!                                                              translate      scheduler, streams
 //! ```
-//! Promises: an answer as the engine gives it, with its texts where clients match them; a field or
-//! parameter that the API document names is honoured or refused by name (`fields`), an endpoint
-//! too (`routes`). An attached connection that is cut short tells its client so.
 //!
-//! Does not: keep state of its own. Any replica serves any request.
+//! Guarantees: responses follow Docker Engine's, including the texts that clients match. Every
+//! field and parameter (`fields`) and every route (`routes`) of the API document is either honoured
+//! or refused by name. The client is notified when an attached connection is interrupted.
+//!
+//! Does not: store state of its own. Any replica serves any request.
 
 mod answer;
 mod build;

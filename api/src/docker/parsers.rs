@@ -1,5 +1,5 @@
-//! Made-up bytes against what Docker clients send (bodies, queries and paths), and against what comes
-//! back from nodes and from the guests on them.
+//! Fuzz tests for input from Docker clients (bodies, queries and paths), and for responses from
+//! nodes and guests.
 
 use super::containers::answers::{Answer, Changes, Processes};
 use super::containers::packed::Packing;

@@ -1,4 +1,4 @@
-//! Who is at the other end of a connection, and whether they are still there.
+//! The client of a connection: its identity, and whether it is still connected.
 
 use crate::access::Connection;
 use berth_wire::presence::Presence;

@@ -39,7 +39,7 @@ impl Query {
         match self.text(name) {
             "" => Ok(None),
             text => text.parse().map(Some).map_err(|_| {
-                Invalid::bad(format!("{name}: {text:?} is not a number that fits here"))
+                Invalid::bad(format!("{name}: {text:?} is not a number in the allowed range"))
             }),
         }
     }

@@ -1,17 +1,18 @@
-//! Request lines as Docker Engine takes them: with quotes and angle brackets as they are, such as
-//! `GET /containers/json?filters={"status":["running"]}`. HTTP wants them percent-encoded, and
-//! hyper refuses a request where they are not.
+//! Accepts request lines with unescaped quotes and angle brackets, as Docker Engine does. An
+//! example is `GET /containers/json?filters={"status":["running"]}`. HTTP requires
+//! percent-encoding, and hyper refuses a request without it.
 //!
 //! ```text
 //!  client ──► Lenient: `"` in a request line becomes `%22` ──► hyper ──► call
 //!                ▲                                                        │
 //!                └──── answered, and so long was the request's body ◄─────┘
 //! ```
-//! Promises: nothing is changed but request lines: no header, no body, and nothing on a connection
-//! that has left HTTP.
 //!
-//! Does not: find the request line behind a body without a length, or one that was sent before the
-//! last answer. From there on the request lines of that connection stay as they are.
+//! Guarantees: only request lines are changed. Headers, bodies and hijacked connections pass
+//! through unchanged.
+//!
+//! Does not: find a request line that follows a body without a length, or that was sent before the
+//! previous response. From then on, the request lines of that connection are left unchanged.
 
 use bytes::Bytes;
 use percent_encoding::percent_encode_byte;
@@ -37,7 +38,7 @@ pub struct Lenient<S> {
 #[derive(Clone)]
 pub struct Answered(mpsc::Sender<Option<u64>>);
 
-/// Where the next byte of a connection stands.
+/// The part of a request that the connection's next byte belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Place {
     /// So many bytes before a request, where empty lines may come too.

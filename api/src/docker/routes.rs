@@ -1,8 +1,10 @@
-//! Every endpoint of the Docker API document: who serves it, or why nobody does.
+//! Every route of the Docker API document, with its handler or the reason why it is not served.
 //!
-//! Promises: each endpoint of the document stands here (the example `check_api_document` checks it); what is not
-//! served is refused with a message that names it. A path that is not in here is not found.
-//! Does not: look at queries or bodies; `fields` and the endpoints do.
+//! Guarantees: every route of the document is listed, which the example `check_api_document`
+//! checks. A route that is not served is refused with a message that names the feature. Any other
+//! path is not found.
+//!
+//! Does not: check queries or bodies; `fields` and the handlers do.
 
 use berth_model::Access;
 
@@ -164,9 +166,8 @@ pub(super) const BUILD: &str = "docker build is not supported yet; build elsewhe
 const SWARM: &str = "swarm mode is not supported: berth places containers itself, see /v1";
 const PLUGINS: &str =
     "plugins are not supported; berth has its own volumes, networks and log drivers";
-const CLUSTER_VOLUMES: &str = "cluster volumes are not supported; docker volume create --label \
-                               berth.capacity=SIZE NAME makes a volume larger, and \
-                               berth volume label gives it other labels";
+const CLUSTER_VOLUMES: &str = "cluster volumes are not supported; grow a volume with docker volume \
+     create --label berth.capacity=SIZE NAME, and change its labels with berth volume label";
 
 /// Method, path as in the document, and who serves it.
 pub const ROUTES: &[(&str, &str, Served)] = &[

@@ -75,7 +75,7 @@ async fn accept(
             Ok(accepted) => accepted,
             Err(error) => {
                 // Too many open files, mostly: give those that are open time to end.
-                tracing::warn!(%error, "the Docker endpoint cannot accept");
+                tracing::warn!(%error, "the Docker endpoint cannot accept a connection");
                 tokio::time::sleep(Duration::from_millis(100)).await;
                 continue;
             }
@@ -104,7 +104,7 @@ async fn connection(
     docker: Arc<Docker>,
 ) {
     if let Err(error) = tcp.set_nodelay(true).and_then(|()| keepalive::set(&tcp)) {
-        tracing::debug!(%error, "a connection was gone before it was served");
+        tracing::debug!(%error, "connection closed before it was served");
         return;
     }
     let mut peer = Peer::new(Connection::Local, &tcp, Some(place), Some(stranger));
@@ -181,6 +181,6 @@ where
         (Err(error), _) => Err(error),
     };
     if let Err(error) = ended {
-        tracing::debug!(%error, "a connection to the Docker endpoint ended in disorder");
+        tracing::debug!(%error, "connection to the Docker endpoint failed");
     }
 }

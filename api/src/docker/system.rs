@@ -103,7 +103,7 @@ pub(super) async fn info(call: &Call) -> Result<Answer, DockerError> {
     let mut warnings = Vec::new();
     let silent = fleet.hosts().len() - connected.len();
     if silent > 0 {
-        warnings.push(format!("WARNING: {silent} hosts are silent"));
+        warnings.push(format!("WARNING: {silent} hosts are unresponsive"));
     }
     let images = fleet.images_of(view.endpoint).count();
     let info = SystemInfo {

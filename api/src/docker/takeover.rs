@@ -1,11 +1,12 @@
-//! Connections that leave HTTP, of clients that attach: what comes after the request is stdin, what
-//! goes out after the answer's head is output.
+//! Takes over the connection of an attaching client from the HTTP server. Bytes after the request
+//! are stdin, and bytes after the response headers are output.
 //!
 //! ```text
 //!  server ── Takeover, with each request ──► attach, exec ── answer ──► HTTP ends ──► Taken
 //! ```
-//! hyper hands over the connections of those alone who ask for an upgrade. Some clients that attach do
-//! not ask, and mean the same.
+//!
+//! hyper hands over a connection only if the client requests an upgrade. Some clients attach
+//! without requesting one, and expect the same behaviour.
 
 use bytes::Bytes;
 use hyper::Request;
@@ -17,13 +18,13 @@ use tokio::sync::{mpsc, oneshot};
 #[derive(Clone)]
 pub struct Takeover(mpsc::Sender<Asker>);
 
-/// Who waits for a connection.
+/// The handler that waits for the connection.
 pub struct Asker(oneshot::Sender<Taken>);
 
-/// A connection that was asked for.
+/// A takeover that was requested and has not completed.
 pub struct Taking(oneshot::Receiver<Taken>);
 
-/// A connection without HTTP.
+/// A connection that was taken over from HTTP.
 pub struct Taken {
     /// What the client sent before it had its answer.
     pub early: Bytes,
@@ -49,7 +50,7 @@ pub fn ask<B>(request: &Request<B>) -> Taking {
     if let Some(Takeover(askers)) = request.extensions().get::<Takeover>()
         && askers.try_send(Asker(asker)).is_err()
     {
-        tracing::debug!("a connection was gone before it was asked for");
+        tracing::debug!("connection closed before the takeover was requested");
     }
     Taking(taking)
 }
@@ -64,7 +65,7 @@ impl Takeover {
 impl Asker {
     pub fn give(self, io: impl Io + 'static, early: Bytes) {
         if self.0.send(Taken { early, io: Box::new(io) }).is_err() {
-            tracing::debug!("nobody waits for a connection any more");
+            tracing::debug!("connection takeover was abandoned");
         }
     }
 }

@@ -1,10 +1,13 @@
-//! What clients did that is nobody's state, told to those who follow events: attaches, execs, copies.
+//! Publishes Docker events for client actions that change no state, such as attach, exec and copy.
 //!
 //! ```text
-//!  calls ── Teller ──► queue ──► one command for all that waits ──► the log ──► `docker events`
+//!  calls ── Teller ──► queue ──► one command per batch ──► the log ──► `docker events`
 //! ```
-//! Promises: what is told keeps its order; who changed something can wait until it is told, others do
-//! not wait. Does not: tell what the fleet finds out itself, see `berth_model::Deed`.
+//!
+//! Guarantees: events keep their order. A caller that changed something can wait until its event is
+//! recorded. Other callers do not wait.
+//!
+//! Does not: publish the events that the fleet derives itself; see `berth_model::Deed`.
 
 use super::call;
 use crate::access::Caller;
@@ -21,6 +24,7 @@ const WAITING: usize = 4096;
 const TOGETHER: usize = 256;
 const TEXT_TOGETHER: usize = 64 << 10;
 
+/// An event that waits to be committed.
 struct Word {
     caller: Caller,
     endpoint: EndpointId,
@@ -29,6 +33,7 @@ struct Word {
     heard: Option<oneshot::Sender<()>>,
 }
 
+/// A handle for queueing events.
 #[derive(Clone)]
 pub(super) struct Teller(mpsc::Sender<Word>);
 
@@ -54,7 +59,7 @@ impl Teller {
 
     async fn queue(&self, word: Word) {
         if self.0.send(word).await.is_err() {
-            tracing::debug!("nobody tells events any more");
+            tracing::debug!("the event publisher has stopped");
         }
     }
 }
@@ -104,7 +109,7 @@ async fn pass_on(scheduler: Scheduler, mut waiting: mpsc::Receiver<Word>) {
             let body = CommandBody::Tell { told: together };
             let told = call::submit_to(&scheduler, &caller, None, endpoint, body).await;
             if let Err(error) = told {
-                tracing::warn!(%error, "clients' doings are missing among the events");
+                tracing::warn!(%error, "cannot record Docker events of client actions");
             }
             for heard in listeners.into_iter().flatten() {
                 // Its client may have left.

@@ -53,7 +53,7 @@ impl Upload {
         loop {
             let announced = usize::try_from(self.size_hint().lower()).unwrap_or(usize::MAX);
             if whole.len().saturating_add(announced) > limit {
-                let text = format!("the request's body is over {limit} bytes");
+                let text = format!("the request body exceeds {limit} bytes");
                 return Err(DockerError::new(StatusCode::PAYLOAD_TOO_LARGE, text));
             }
             let Some(frame) = self.frame().await else { return Ok(whole.into()) };
@@ -68,7 +68,7 @@ impl Upload {
 pub fn unreadable(error: io::Error) -> DockerError {
     let is_late = error.kind() == io::ErrorKind::TimedOut;
     let status = if is_late { StatusCode::REQUEST_TIMEOUT } else { StatusCode::BAD_REQUEST };
-    DockerError::new(status, format!("the request's body could not be read: {error}"))
+    DockerError::new(status, format!("cannot read the request body: {error}"))
 }
 
 impl Body for Upload {

@@ -1,7 +1,10 @@
-//! Streams to nodes: attach, logs, image load, signals. The client's side of `model::stream`.
+//! Streams to nodes, such as attach, logs, image load and signals. This is the client side of
+//! `model::stream`.
 //!
-//! Promises: the peer is the node of the host that was meant; a stream that ends without the
-//! node's word that it is done is an error. Does not: retry, or know what a stream is for.
+//! Guarantees: the peer is the node of the intended host. A stream that ends without the node's
+//! completion message is an error.
+//!
+//! Does not: retry, or interpret the content of a stream.
 
 use berth_metrics::api::ApiMetrics;
 use berth_model::registry::{Distribution, FoundRepository, LayerStep, RegistryTrouble};
@@ -24,9 +27,9 @@ const UNTAKEN_MAX: usize = 128 << 20;
 
 #[derive(Debug, thiserror::Error)]
 pub enum StreamError {
-    #[error("{0} is not known to the fleet any more")]
+    #[error("{0} is not in the cell any more")]
     HostUnknown(HostId),
-    #[error("`{address}`, where host {host} takes streams, is not an address")]
+    #[error("the stream address `{address}` of host {host} is invalid")]
     Address { host: String, address: String },
     #[error("host {host} cannot be reached at {address}: {}", told(source))]
     Unreachable {
@@ -35,9 +38,10 @@ pub enum StreamError {
         #[source]
         source: LinkError,
     },
-    #[error("host {host} was asked for, but {found} answered")]
+    #[error("expected host {host} at its address, but {found} responded")]
     OtherHost { host: String, found: String },
-    #[error("host {0} runs an earlier release, which cannot do this; upgrade its node")]
+    #[error("host {0} runs an earlier release that does not support this operation; upgrade its \
+         node")]
     Older(String),
     #[error(transparent)]
     Refused(StreamRefusal),
@@ -49,11 +53,11 @@ pub enum StreamError {
     /// Its output goes on there at this offset.
     #[error("the container has moved to another host; try again")]
     Moved { to: HostId, offset: u64 },
-    #[error("the connection to host {0} was cut")]
+    #[error("the connection to host {0} was lost")]
     Cut(String),
-    #[error("host {0} did not answer in time")]
+    #[error("host {0} did not respond in time")]
     Silent(String),
-    #[error("host {0} sent what does not belong into this stream")]
+    #[error("host {0} sent an unexpected message on this stream")]
     Confused(String),
 }
 
@@ -307,7 +311,7 @@ impl StreamSender {
     }
 }
 
-/// What a node sends while a stream goes on.
+/// One message from a node on an open stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Piece {
     Output { stream: berth_model::stream::OutputStream, time_ns: u64, data: Bytes },
@@ -397,8 +401,8 @@ impl StreamReceiver {
 fn registry_refused(host: &str, trouble: RegistryTrouble, reason: String) -> StreamError {
     let reason = match trouble {
         RegistryTrouble::Unreachable => format!(
-            "host {host} cannot reach the registry: {reason}; see to its network, or name a proxy or \
-             a mirror under `registries` in its node's configuration; `docker load` brings images in \
+            "host {host} cannot reach the registry: {reason}; check its network, or set a proxy or \
+             a mirror under `registries` in its node's configuration; `docker load` loads images \
              without a registry"
         ),
         RegistryTrouble::Missing | RegistryTrouble::Unauthorized | RegistryTrouble::Other => reason,

@@ -70,7 +70,7 @@ fn a_label_that_cannot_be_obeyed_is_refused() {
             ("data", "5GB", json!({}), 409, "quota"),
             ("data", "large", json!({}), 400, "invalid berth.capacity \"large\""),
             ("data", "3GB", json!({"Capacity": "2GB"}), 400, "different sizes"),
-            ("data", "3GB", json!({"VolumeStore": "nfs"}), 409, "other options"),
+            ("data", "3GB", json!({"VolumeStore": "nfs"}), 409, "different options"),
             ("files", "1GB", json!({}), 400, "NFS"),
             ("new", "1GB", json!({"VolumeStore": "nfs"}), 400, "NFS"),
         ] {

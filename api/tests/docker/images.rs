@@ -73,7 +73,7 @@ fn a_pull_is_told_line_by_line_and_its_image_recorded() {
         assert!(none.message().contains("manifest unknown"), "{none:?}");
         let far = pull("fromImage=played&tag=far").await;
         assert_eq!(far.status, 500);
-        assert!(far.message().contains("cannot reach the registry: connection refused; see"));
+        assert!(far.message().contains("cannot reach the registry: connection refused; check"));
         for source in ["fromImage=played", "fromSrc=-"] {
             let arm = pull(&format!("{source}&platform=linux/arm64")).await;
             assert_eq!(arm.status, 400);
@@ -231,7 +231,7 @@ fn a_broken_archive_is_an_error_and_never_an_image() {
         let load = |body: &'static str| http::post(cell.docker, "/v1.50/images/load", body);
         for (archive, trouble) in [
             ("broken", "the archive is no tar archive"),
-            ("empty", "the archive holds no image"),
+            ("empty", "the archive contains no image"),
             ("half", "the second layer is cut short"),
         ] {
             let told = load(archive).await;

@@ -150,8 +150,8 @@ fn an_attach_whose_node_dies_ends_with_an_error() {
         let output = attached.body().await.unwrap();
         let [out, _, system] = http::frames(&output);
         assert_eq!(out, "up\n");
-        assert!(system.contains("cut short"), "{system}");
-        assert!(http::frames(&logs.chunk().await.unwrap().unwrap())[2].contains("cut short"));
+        assert!(system.contains("interrupted"), "{system}");
+        assert!(http::frames(&logs.chunk().await.unwrap().unwrap())[2].contains("interrupted"));
         assert!(logs.body().await.is_err(), "the answer itself is cut off, too");
     });
 }

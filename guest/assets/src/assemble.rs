@@ -1,8 +1,9 @@
-//! What a host needs to start a container VM: `vmlinuz`, `initramfs.img`, `modules/<kernel release>/` and
-//! `assets.json`, which says what they are made of: `{kernel_release, kernel_sha256, agent_sha256}`.
+//! Assembles the files that a host needs to start a container VM: `vmlinuz`, `initramfs.img`,
+//! `modules/<kernel release>/` and `assets.json`. The last records the inputs:
+//! `{kernel_release, kernel_sha256, agent_sha256}`.
 //!
-//! The directory is named after its content, so an asset never changes under a running container VM
-//! and is only made again when kernel, agent or modules did change.
+//! The directory is named after its content. Assets therefore never change under a running
+//! container VM, and are rebuilt only when the kernel, the agent or the modules change.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -36,7 +37,7 @@ fn assemble_with(
 ) -> Result<PathBuf> {
     let image = read(&kernel.image)?;
     if !elf::is_static_program(agent) {
-        bail!("the guest agent is not a static program, so a guest could not start it");
+        bail!("the guest agent is not statically linked, so a guest cannot start it");
     }
     let about = json!({
         "kernel_release": kernel.release,

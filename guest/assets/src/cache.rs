@@ -1,12 +1,13 @@
-//! The cache: what takes long to fetch or make, and is the same for every checkout.
+//! The cache of downloads and build results that all checkouts share.
 //!
-//! Entries are directories that appear whole under their final name, so that a run that was cut off
-//! leaves nothing half-made behind and two runs at once do not disturb one another. Nothing in it is
-//! precious: it may be deleted at any time that berth does not run.
+//! Each entry is a directory that appears atomically under its final name. An interrupted run
+//! leaves no partial entry, and concurrent runs do not interfere. The cache can be deleted whenever
+//! berth is not running.
 //!
-//! `packages/NAME/VERSION/` unpacked Debian packages, `assets/KEY/` kernel and initramfs,
-//! `images/KEY/` and `busybox/KEY/` image archives, `releases/COMMIT/` the binary of an earlier release, `compose/SUITE/` the
-//! plugin of that release of Debian, `seaweedfs/VERSION/` an S3 server.
+//! It holds unpacked Debian packages (`packages/NAME/VERSION/`), kernel and initramfs
+//! (`assets/KEY/`), image archives (`images/KEY/`, `busybox/KEY/`), the binary of an earlier
+//! release (`releases/COMMIT/`), the Compose plugin of a Debian release (`compose/SUITE/`) and an
+//! S3 server (`seaweedfs/VERSION/`).
 
 use std::env;
 use std::fs;
@@ -23,13 +24,13 @@ impl Cache {
     pub fn open() -> Result<Cache> {
         let variable = |name| env::var_os(name).filter(|value| !value.is_empty());
         let root = root(variable("BERTH_CACHE"), variable("XDG_CACHE_HOME"), variable("HOME"))
-            .context("no place for the cache: set BERTH_CACHE to a directory")?;
+            .context("cannot determine the cache directory; set BERTH_CACHE")?;
         Cache::at(root)
     }
 
     pub fn at(root: PathBuf) -> Result<Cache> {
         fs::create_dir_all(&root)
-            .with_context(|| format!("cannot make the cache directory {}", root.display()))?;
+            .with_context(|| format!("cannot create the cache directory {}", root.display()))?;
         let root = root.canonicalize()?;
         Ok(Cache { root })
     }
@@ -48,14 +49,14 @@ impl Cache {
     ) -> Result<PathBuf> {
         let finished = self.path(entry);
         let parent = finished.parent().unwrap_or(&self.root);
-        fs::create_dir_all(parent).with_context(|| format!("cannot make {}", parent.display()))?;
+        fs::create_dir_all(parent).with_context(|| format!("cannot create {}", parent.display()))?;
         sweep(parent)?;
         let name = finished.file_name().unwrap_or_default().to_string_lossy();
         let partial = parent.join(partial(&name));
-        fs::create_dir(&partial).with_context(|| format!("cannot make {}", partial.display()))?;
+        fs::create_dir(&partial).with_context(|| format!("cannot create {}", partial.display()))?;
         let outcome = fill(&partial).and_then(|()| match fs::rename(&partial, &finished) {
             Err(error) if !finished.is_dir() => {
-                Err(error).with_context(|| format!("cannot put {} in place", finished.display()))
+                Err(error).with_context(|| format!("cannot move {} into place", finished.display()))
             }
             Ok(()) | Err(_) => Ok(()),
         });

@@ -1,7 +1,7 @@
-//! The two things asked of an ELF file: what a section holds, and whether it runs without a dynamic
-//! linker. 64-bit little-endian files only, which is all that an x86-64 guest runs.
+//! Reads a section of an ELF file, and checks whether the file is statically linked. Only 64-bit
+//! little-endian files are supported, since guests are x86-64.
 //!
-//! Any bytes may come in: a file that is cut short or lies about its offsets has no such section.
+//! Any input is safe: a truncated file, or one with invalid offsets, has no such section.
 
 const MAGIC: &[u8] = b"\x7fELF\x02\x01";
 const SEGMENT_INTERPRETER: u32 = 3;

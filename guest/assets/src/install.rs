@@ -57,7 +57,7 @@ pub fn install(
 ) -> Result<Installed> {
     let cache = Cache::at(root.to_owned())?;
     let lock = File::create(cache.path("lock")).and_then(|file| file.lock().map(|()| file));
-    let _lock = lock.with_context(|| format!("cannot write in {}", root.display()))?;
+    let _lock = lock.with_context(|| format!("cannot write to {}", root.display()))?;
     let (link, pinned) = (cache.path(CURRENT), cache.path(PINNED));
     let before = link.canonicalize().ok();
     let mut present = vec![Kernel::in_assets(&link)];
@@ -111,7 +111,7 @@ fn version(release: &str) -> Vec<u64> {
 fn unpack(directory: &Path, files: &[PathBuf]) -> Result<Kernel> {
     let _not_there = fs::remove_dir_all(directory);
     fs::create_dir_all(directory)
-        .with_context(|| format!("cannot make {}", directory.display()))?;
+        .with_context(|| format!("cannot create {}", directory.display()))?;
     for file in files {
         succeed(command("dpkg-deb").args(["-x", "--"]).arg(file).arg(directory))?;
     }

@@ -1,7 +1,7 @@
-//! Kernel modules: which files the wanted ones need, in an order in which they can be loaded.
+//! Resolves the dependencies and the load order of kernel modules.
 //!
-//! A kernel package brings no `modules.dep`; that file is made when a kernel is installed, which we
-//! never do. So the dependencies are read from where they come from, the modules themselves.
+//! A kernel package contains no `modules.dep`. That file is generated when a kernel is installed,
+//! which berth never does. The dependencies are therefore read from the modules themselves.
 
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -33,7 +33,7 @@ pub struct ModuleTree {
     aliases: OnceCell<BTreeMap<String, String>>,
 }
 
-/// What a module says about itself.
+/// The metadata that a kernel module declares.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct About {
     depends: Vec<String>,
@@ -73,9 +73,9 @@ impl ModuleTree {
     /// they look names up: lines `module NAME DEPENDENCY...`, in load order, and `alias PATTERN NAME`.
     /// [`ModuleTree::read`] reads `folder` too.
     pub fn export(&self, folder: &Path) -> Result<String> {
-        fs::create_dir_all(folder).with_context(|| format!("cannot make {}", folder.display()))?;
+        fs::create_dir_all(folder).with_context(|| format!("cannot create {}", folder.display()))?;
         fs::write(folder.join(BUILTIN), &self.builtin_list)
-            .with_context(|| format!("cannot write into {}", folder.display()))?;
+            .with_context(|| format!("cannot write to {}", folder.display()))?;
         let mut all = BTreeMap::new();
         for (name, file) in &self.files {
             let (bytes, target) = (uncompressed(file)?, folder.join(format!("{name}.ko")));
@@ -108,7 +108,8 @@ impl ModuleTree {
         if self.builtin.contains(name) || !seen.insert(name.to_owned()) {
             return Ok(());
         }
-        let file = self.files.get(name).with_context(|| format!("no file of module {name}"))?;
+        let file = self.files.get(name).with_context(|| format!("cannot find the file of module \
+             {name}"))?;
         let bytes = uncompressed(file)?;
         let about =
             about(&bytes).with_context(|| format!("{} is not a kernel module", file.display()))?;
@@ -120,7 +121,7 @@ impl ModuleTree {
         for needed in &about.depends {
             let needed = self
                 .resolve(needed)?
-                .with_context(|| format!("module {name} needs {needed}, which is not there"))?;
+                .with_context(|| format!("module {name} depends on {needed}, which is missing"))?;
             self.visit(&needed, seen, order)?;
         }
         order.push(Module { name: name.to_owned(), bytes });
@@ -304,7 +305,7 @@ mod tests {
     #[test]
     fn a_missing_dependency_is_an_error_that_names_both() {
         let error = check(&[("fs.ko", "depends=gone")], "", "fs").unwrap_err().to_string();
-        assert_eq!(error, "module fs needs gone, which is not there");
+        assert_eq!(error, "module fs depends on gone, which is missing");
     }
 
     #[test]

@@ -1,7 +1,8 @@
-//! Makes the guest assets: Debian's cloud kernel, its modules, and an initramfs with the guest agent.
+//! Builds the guest assets: Debian's cloud kernel, its modules, and an initramfs with the guest
+//! agent.
 //!
-//! `berth assets` and `cargo xtask` both use it. It depends on no other crate of berth, so that `cargo xtask` is
-//! quick to build. It fetches with apt, and never installs a kernel.
+//! `berth assets` and `cargo xtask` both use this crate. It depends on no other berth crate, so
+//! that `cargo xtask` builds quickly. It downloads packages with apt, and never installs a kernel.
 
 mod assemble;
 pub mod cache;

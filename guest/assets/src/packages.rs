@@ -1,10 +1,10 @@
-//! Debian packages: installs what is missing on the search path, and unpacks into the cache what must
-//! not be installed (a guest's kernel, programs that only the tests call).
+//! Debian packages. Installs programs that are missing from the search path. Packages that must not
+//! be installed (the guest kernel, programs for tests) are unpacked into the cache.
 //!
-//! Nothing is ever removed or upgraded on purpose, and only the packages of a [`Tool`] are
-//! installed. Package lists are refreshed once, and only when they are missing or something was not
-//! found or could not be fetched. Downloading needs no rights; installing needs root or sudo, and
-//! without either the answer is the line to type.
+//! Only the packages of a [`Tool`] are installed, and nothing is deliberately removed or upgraded.
+//! Package lists are refreshed at most once, and only if they are missing or a lookup or download
+//! failed. Downloading needs no privileges. Installing needs root or sudo; without either, the
+//! error shows the command to run.
 
 use std::cell::Cell;
 use std::fs;
@@ -35,6 +35,7 @@ pub struct Apt {
     lists_are_fresh: Cell<bool>,
 }
 
+/// How this process can get the privileges to install packages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Authority {
     Root,
@@ -57,7 +58,7 @@ impl Apt {
         if missing.is_empty() {
             return Ok(());
         }
-        say("needed on this machine and not there:");
+        say("required programs are missing:");
         for tool in &missing {
             eprintln!("   {:20} {} (package {})", tool.program, tool.why, tool.package);
         }
@@ -75,7 +76,7 @@ impl Apt {
         }
         let still = missing_of(tools);
         if !still.is_empty() {
-            bail!("installed, and still not found; {}", what_to_install(&still));
+            bail!("programs are still missing after the installation; {}", what_to_install(&still));
         }
         Ok(())
     }
@@ -98,7 +99,7 @@ impl Apt {
         let file = self.unpacked(cache, package, false)?.join("usr/bin").join(program);
         file.exists()
             .then_some(file)
-            .with_context(|| format!("the package {package} brings no {program}"))
+            .with_context(|| format!("package {package} does not contain {program}"))
     }
 
     /// Docker's client. Newer releases of Debian have it in a package of its own.
@@ -131,7 +132,7 @@ impl Apt {
             self.refresh_lists()?;
         }
         attempt().or_else(|error| {
-            say(&format!("{error:#}; trying once more"));
+            say(&format!("{error:#}; retrying"));
             self.refresh_lists()?;
             attempt()
         })
@@ -149,10 +150,11 @@ impl Apt {
             succeed(apt.current_dir(folder).stdout(Stdio::from(std::io::stderr())))?;
             let files = fs::read_dir(folder)?.collect::<Result<Vec<_>, _>>()?;
             let file = files.into_iter().map(|file| file.path()).find(|file| is_package(file));
-            file.context("apt-get said it downloaded the package, but there is no file")
+            file.context("apt-get reported success, but the package file is missing")
         })
         .with_context(|| {
-            format!("cannot download the Debian package {package}; is the archive reachable?")
+            format!("cannot download the Debian package {package}; check that the archive is \
+                 reachable")
         })
     }
 
@@ -175,13 +177,13 @@ impl Apt {
             return Ok(());
         }
         if !self.may_install || authority() == Authority::Nobody {
-            say("the package lists may be old; `sudo apt-get update` refreshes them");
+            say("the package lists may be out of date; refresh them with `sudo apt-get update`");
             return Ok(());
         }
         say("refreshing the package lists");
         let mut apt = privileged(&["apt-get", "-q", "update"]);
         if let Err(error) = succeed(apt.stdout(Stdio::from(std::io::stderr()))) {
-            say(&format!("{error:#}; going on with the lists that are there"));
+            say(&format!("{error:#}; continuing with the existing lists"));
         }
         Ok(())
     }
@@ -191,7 +193,7 @@ impl Apt {
 pub fn dependency_of(meta: &str, prefix: &str) -> Result<String> {
     let answer = capture(command("apt-cache").args(["depends", "--important", meta]))?;
     find_dependency(&answer, prefix)
-        .with_context(|| format!("the package {meta} is unknown here or depends on no {prefix}…"))
+        .with_context(|| format!("package {meta} is unknown or has no dependency named {prefix}…"))
 }
 
 /// Whether the package lists of this machine have the package.
@@ -272,7 +274,7 @@ fn version_of(file: &Path) -> Result<String> {
     let name = file.file_stem().and_then(|stem| stem.to_str()).unwrap_or_default();
     match name.split('_').collect::<Vec<_>>()[..] {
         [package, version, architecture] => Ok(format!("{package}_{version}_{architecture}")),
-        _ => bail!("{} is not named as a Debian package is", file.display()),
+        _ => bail!("{} is not a valid file name for a Debian package", file.display()),
     }
 }
 

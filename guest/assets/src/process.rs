@@ -1,5 +1,5 @@
-//! Running other programs: found on the search path or said to be missing, and their failure told
-//! with the whole command line. No shell is ever in between.
+//! Runs other programs from the search path, never through a shell. Errors name the missing
+//! program, or include the full command line.
 
 use std::env;
 use std::ffi::OsString;
@@ -57,7 +57,7 @@ pub fn capture(command: &mut Command) -> Result<String> {
         .with_context(|| format!("cannot run {}", line(command)))?;
     check(command, output.status)?;
     String::from_utf8(output.stdout)
-        .with_context(|| format!("{} answered with something else than text", line(command)))
+        .with_context(|| format!("the output of {} is not UTF-8", line(command)))
 }
 
 fn check(command: &Command, status: ExitStatus) -> Result<()> {

@@ -1,4 +1,5 @@
-//! What a container asks of its own kernel and of its agent beside being run.
+//! Cases for container options and agent features: confinement, init, health checks, execs and
+//! offline inspection.
 #![expect(clippy::wildcard_enum_match_arm, reason = "a case looks for the message that it needs")]
 
 use crate::cases::{Case, boot, check, exited, run, shell, spec, start_failed, started};

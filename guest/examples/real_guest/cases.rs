@@ -1,4 +1,4 @@
-//! What is tried, one guest each.
+//! The basic cases. Each boots its own guest.
 #![expect(clippy::wildcard_enum_match_arm, reason = "a case looks for the message that it needs")]
 
 use crate::machine::{Machine, Parts, bytes_of, text_of};
@@ -163,7 +163,7 @@ fn exit_code(parts: &Parts) -> Outcome<String> {
     check("exit on the delta disk", text.starts_with("code=7\noom=false\n"), true)?;
     check("delta disk is clean", clean, true)?;
     let console = ended.console()?;
-    check("console names the reason", console.contains("power off: the node said so"), true)?;
+    check("console names the reason", console.contains("power off: requested by the node"), true)?;
     Ok(format!(
         "{}: ready {:.2} s (guest uptime {:.2}, {ready_cpu:.2} s of CPU), started {:.2}, \
          first output {:.2}, exited {:.2}, off {:.2} later",

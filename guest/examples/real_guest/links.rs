@@ -1,4 +1,4 @@
-//! What becomes of a guest whose node goes, comes back or is another.
+//! Cases in which the node disconnects, reconnects or restarts.
 #![expect(clippy::wildcard_enum_match_arm, reason = "a case looks for the message that it needs")]
 
 use crate::Outcome;

@@ -331,7 +331,7 @@ impl Drop for Machine {
     }
 }
 
-/// What is left of a machine.
+/// The remains of a VM that has stopped.
 pub struct Ended {
     directory: PathBuf,
     pub took: Duration,

@@ -1,4 +1,4 @@
-//! What a guest makes of its machine, and of one that lacks something.
+//! Cases for the guest's use of its VM, including VMs with missing devices.
 #![expect(clippy::wildcard_enum_match_arm, reason = "a case looks for the message that it needs")]
 
 use crate::cases::{

@@ -1,9 +1,10 @@
-//! Boots the agent in real guests and holds it to what it promises.
+//! Boots the agent in real guests and checks its guarantees.
 //!
-//! `cargo run -p berth-guest --example real_guest -- AGENT BUSYBOX WORK [CASE...]`: the static agent,
-//! the directory that Debian's busybox-static was unpacked to, a directory for disks and logs, and the
-//! cases to run (all if none is named). Needs `BERTH_ASSETS` (kernel and initramfs), QEMU,
-//! squashfs-tools and e2fsprogs. Prints one line a case; ends with 1 if one failed.
+//! Usage: `cargo run -p berth-guest --example real_guest -- AGENT BUSYBOX WORK [CASE...]`. The
+//! arguments are the static agent, the unpacked Debian package busybox-static, a directory for
+//! disks and logs, and the cases to run (all by default). It needs `BERTH_ASSETS` (kernel and
+//! initramfs), QEMU, squashfs-tools and e2fsprogs. It prints one line per case, and exits with 1 if
+//! any case failed.
 #![expect(clippy::print_stdout, reason = "a program for people")]
 
 mod asked;

@@ -1,4 +1,4 @@
-//! The machine as QEMU is told it: the layout that a node uses too.
+//! The QEMU command line, with the same device layout that a node uses.
 
 use crate::machine::Parts;
 use crate::{Outcome, tsc_khz};

@@ -1,4 +1,4 @@
-//! What becomes of files in volumes.
+//! Cases for volumes.
 #![expect(clippy::wildcard_enum_match_arm, reason = "a case looks for the message that it needs")]
 
 use crate::cases::{Case, check, exited, ready, set_up, shell, started};

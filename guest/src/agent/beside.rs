@@ -1,8 +1,8 @@
-//! Processes beside the container's main one, from start to end.
+//! Execs: additional processes in the container, from start to exit.
 //!
-//! Each has its own credit in both directions, so that a client that does not read stops its own
-//! process and no other, and never the agent. What the channel has room for they get in turns, so that
-//! those who never stop talking leave room for the others.
+//! Each exec has its own flow-control credit in both directions. A client that does not read
+//! therefore blocks only its own process, and never the agent. Execs share the channel round-robin,
+//! so one with endless output cannot starve the others.
 
 use super::health::CHECK;
 use super::{Agent, Phase, SECOND, tolerate};
@@ -29,6 +29,7 @@ const PATIENCE: u64 = 2 * SECOND;
 /// What the pipes of an ended process may still hold.
 const LEFT: u64 = PIPE as u64 + (64 << 10);
 
+/// The state of one exec.
 pub(super) struct Beside {
     process: Process,
     stdin: Stdin,
@@ -96,7 +97,7 @@ impl Agent {
             return Err(refused("the container is not running"));
         };
         if self.beside.len() >= MOST || self.beside.contains_key(&exec) || exec == CHECK {
-            return Err(refused("too many processes were started beside the main one"));
+            return Err(refused("too many exec processes are running in the container"));
         }
         let process = start(container, &self.poller)?;
         let beside = Beside {

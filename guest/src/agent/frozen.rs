@@ -1,10 +1,12 @@
-//! Volumes that take no writes for a while, so that the host finds their files whole.
+//! Freezes volumes temporarily, so that the host sees a consistent file system.
 //!
 //! ```text
-//!  FreezeVolume ─► a child freezes ─► VolumeFrozen, true ─► told so, or late ─► thawed ─► VolumeFrozen, false
+//!  FreezeVolume ─► a child freezes ─► VolumeFrozen, true ─► request or timeout ─► thawed ─► VolumeFrozen, false
 //! ```
-//! Promises: whoever ordered it may vanish, and the volume goes on when its time is over; none is unmounted
-//! while it is frozen. Freezing waits for what is being written, which the agent must not: a child does it.
+//!
+//! Guarantees: a volume is thawed when its timeout expires, even if the requester is gone. A frozen
+//! volume is never unmounted. A freeze waits for pending writes, so it runs in a child process and
+//! does not block the agent.
 
 use super::{Agent, Phase, SECOND, tolerate};
 use crate::trouble::{Trouble, While as _};
@@ -43,7 +45,7 @@ impl Frozen {
         for (volume, freeze) in std::mem::take(&mut self.0) {
             if let Some(child) = freeze.child.and_then(Pid::from_raw) {
                 let ended = waitpid(Some(child), WaitOptions::empty());
-                tolerate(ended.map(drop).during(|| "wait for a volume that freezes"));
+                tolerate(ended.map(drop).during(|| "wait for a volume to freeze"));
             }
             thaw(volume);
         }

@@ -1,8 +1,8 @@
-//! Health checks: processes beside the main one that nobody attaches to.
+//! Runs health checks, as execs without an attached client.
 //!
-//! Promises: one at a time; one that takes too long is killed with its process group and has failed;
-//! none runs while the container is halted, and one that a halt caught says nothing of how the
-//! container is.
+//! Guarantees: one check runs at a time. A check that times out is killed with its process group
+//! and counts as failed. No check runs while the container is frozen, and a check that a freeze
+//! interrupted is not counted.
 
 use super::{Agent, Phase, SIGKILL, tolerate};
 use crate::clock;

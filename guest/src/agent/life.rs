@@ -1,4 +1,4 @@
-//! The container from setup to its end.
+//! The container's lifecycle, from setup to exit.
 
 use super::health::Checks;
 use super::{Agent, Ended, Phase, tolerate};
@@ -28,7 +28,7 @@ impl Agent {
             | Phase::Running { .. }
             | Phase::Ending { .. }
             | Phase::Closed { .. } => {
-                say("a second setup is ignored: this guest has its container");
+                say("ignoring a second setup: this guest already has a container");
                 return Ok(());
             }
         }

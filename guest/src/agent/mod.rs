@@ -1,14 +1,15 @@
-//! The agent's loop: everything that is ready is moved on, then it waits.
+//! The agent's event loop: it advances everything that is ready, then waits.
 //!
 //! ```text
 //!  Idle ── Setup ──► Starting ── Ready ──► Running ── exit ──► Ending ── output out ──► Closed
 //!   │                   └─ failed, or died ──────────────────────────────────────────────► │
 //!   └─ PowerOff ─► power off                       PowerOff, or nobody there ─► power off ◄┘
 //! ```
-//! A rehearsal goes the same way, without a log, and leads back to Idle.
 //!
-//! No step blocks: a process that writes without end, a log that takes nothing and a host that is
-//! away each only stop their own bytes. Only `Setup` waits, for disks that are still being plugged.
+//! A warm-up passes through the same states without a log, and returns to Idle.
+//!
+//! No step blocks. A process that writes endlessly, a full log and a disconnected host each stall
+//! only their own data. Only `Setup` waits, for disks that are still being hot-plugged.
 
 mod beside;
 mod frozen;
@@ -119,6 +120,7 @@ enum Phase {
     },
 }
 
+/// How and when the container's main process exited.
 #[derive(Clone, Copy)]
 struct Ended {
     cause: ExitCause,
@@ -263,9 +265,9 @@ impl Agent {
 
     /// Whether, and why, the power may go off now.
     fn finished(&self) -> Option<&'static str> {
-        const TOLD: &str = "the node said so";
+        const TOLD: &str = "requested by the node";
         if self.overdue() {
-            return Some("the node said so, and waited long enough");
+            return Some("requested by the node; the shutdown timeout expired");
         }
         let told = self.power_off_by.is_some();
         let heard = self.unsent.is_empty() && self.endpoint.all_taken();
@@ -274,7 +276,7 @@ impl Agent {
             Phase::Closed { .. } if told && heard => Some(TOLD),
             Phase::Closed { since, .. } => {
                 let lingered = clock::uptime_ns() >= since + LINGER_SECONDS * SECOND;
-                lingered.then_some("no node acknowledged the container's end")
+                lingered.then_some("no node acknowledged the container's exit")
             }
             Phase::Starting { .. } | Phase::Running { .. } | Phase::Ending { .. } => None,
         }

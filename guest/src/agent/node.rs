@@ -1,4 +1,4 @@
-//! What the node says and what it hears.
+//! Messages from and to the node.
 
 use super::{Agent, POWER_OFF_PATIENCE, Phase, SECOND, SIGKILL, tolerate};
 use crate::power::say;
@@ -40,7 +40,7 @@ impl Agent {
             moved = true;
             match codec::decode(&message, TO_GUEST_MESSAGE_MAX) {
                 Ok(message) => self.obey(message)?,
-                Err(error) => say(&format!("message of the node: {error}")),
+                Err(error) => say(&format!("invalid message from the node: {error}")),
             }
         }
         Ok(moved)
@@ -139,7 +139,7 @@ impl Agent {
     pub(super) fn end_halt(&mut self) -> bool {
         let over = self.halted_until.is_some_and(|until| clock::uptime_ns() >= until);
         if over {
-            say("whoever had the container halted said nothing more: it goes on");
+            say("the temporary freeze timed out; resuming the container");
             self.halt(0);
         }
         over
@@ -197,7 +197,7 @@ impl Agent {
                 Ok(()) => drop(self.unsent.pop_front()),
                 Err(Full::Window) => break,
                 Err(full @ Full::TooLong { .. }) => {
-                    say(&format!("message to the node is dropped: {full}"));
+                    say(&format!("dropping a message to the node: {full}"));
                     self.unsent.pop_front();
                 }
             }

@@ -1,10 +1,11 @@
-//! A container of nothing, run to warm the way for a real one.
+//! Warm-up: runs an empty container so that the real one starts faster.
 //!
-//! A machine that is made ahead runs one before it waits: the kernel's paths from mounting to exec and
-//! back have then been taken once, its caches are filled, and under QEMU's translator all of that code is
-//! translated. The program is this agent's own file.
+//! A VM that is prepared in advance runs a warm-up before it waits. This exercises the kernel's
+//! paths from mount to exec to exit, fills its caches, and lets TCG translate that code. The
+//! container's program is the agent's own executable.
 //!
-//! Promises: nothing of it is left but warmth; the agent is idle again, and has no container behind it.
+//! Guarantees: only warm caches remain. Afterwards the agent is idle, as if it had run no
+//! container.
 
 use super::{Agent, Phase, tolerate};
 use crate::cgroup;
@@ -21,7 +22,7 @@ const OWN_FILE: &str = "/init";
 impl Agent {
     pub(super) fn rehearse(&mut self, spec: &GuestSpec) -> Result<(), Trouble> {
         if !matches!(self.phase, Phase::Idle) {
-            say("a rehearsal is ignored: this guest has its container");
+            say("ignoring a warm-up: this guest already has a container");
             return Ok(());
         }
         self.rehearsing = true;

@@ -1,4 +1,4 @@
-//! The container's output and input on their way.
+//! Forwards the container's output and input.
 
 use super::{Agent, Phase};
 use crate::clock;

@@ -1,9 +1,10 @@
-//! Signals for a main process that does not hear them yet.
+//! Defers signals until the main process has installed handlers for them.
 //!
-//! It is PID 1 of its namespace, and the kernel drops what such a process has no handler for. In its first
-//! moments no program has set its handlers, and under QEMU's translator those moments last seconds: a
-//! `docker stop` in them would be lost, and the container killed when its patience is over. So a signal
-//! waits until it is heard, or until the process is not young any more; then the kernel's rule holds.
+//! The main process is PID 1 of its namespace, so the kernel drops signals that it has no handler
+//! for. A program installs its handlers shortly after it starts, which takes seconds under TCG. A
+//! `docker stop` in that window would be lost, and the container would be killed at the stop
+//! timeout. A signal is therefore held until the process handles it or the startup window ends.
+//! After that, the kernel's rule applies.
 
 use super::{Agent, Phase, SECOND, tolerate};
 use crate::clock;
@@ -18,6 +19,7 @@ const ALWAYS_HEARD: [u8; 3] = [9, 18, 19];
 /// starts a process or a thread: afterwards the kernel drops what has no handler all the same.
 const LIBRARYS: u64 = 1 << 31;
 
+/// Signals that wait for the main process to install handlers.
 #[derive(Debug, Default)]
 pub(super) struct Unheard {
     signals: Vec<u8>,

@@ -1,7 +1,8 @@
-//! The child's way from fork to exec beside the container's main process.
+//! The child of an exec, from fork to exec.
 //!
-//! Processes of the container see it as soon as it is there. So it first lets go of all that it has
-//! from the agent, and cannot be looked into before it is no more than they are.
+//! The container's processes can see the child as soon as it exists. It therefore first closes
+//! everything that it inherited from the agent, and cannot be inspected until it has dropped to
+//! their privileges.
 
 use super::{Given, init};
 use crate::trouble::While as _;
@@ -20,10 +21,11 @@ fn prepare(
     main: &OwnedFd,
     given: &Given,
 ) -> Result<init::Program, StartFailure> {
-    set_dumpable_behavior(DumpableBehavior::NotDumpable).during(|| "hide from the container")?;
+    set_dumpable_behavior(DumpableBehavior::NotDumpable)
+        .during(|| "make the process non-dumpable")?;
     let mut kept = vec![main.as_raw_fd(), given.verdicts.as_raw_fd()];
     kept.extend(given.stdio.iter().flatten().map(|end| end.as_raw_fd()));
-    calls::close_all_but(&kept).during(|| "let go of the agent's descriptors")?;
+    calls::close_all_but(&kept).during(|| "close the agent's descriptors")?;
     cgroup::join()?;
     calls::enter_namespaces(main).during(|| "enter the container's namespaces")?;
     umask(rustix::fs::Mode::from_raw_mode(0o022));

@@ -1,10 +1,11 @@
-//! An empty volume takes what the image has at its path, whole or not at all.
+//! Atomically populates an empty volume with the image's files at its mount path.
 //!
 //! ```text
 //!  .berth-fill ── copied and synced ──► .berth-filled ── entries moved up, owner and mode given ──► gone
 //!   └─ found by a later start: deleted      └─ found by a later start: the rest is done
 //! ```
-//! Whoever calls sees to it that nobody else does so at the same time.
+//!
+//! The caller must ensure that no other process populates the volume concurrently.
 
 use crate::errand::Properties;
 use crate::trouble::{Trouble, While as _};

@@ -1,5 +1,5 @@
-//! `--init`: process 1 of the container stays the agent's. It passes signals on to the program, reaps
-//! whatever the program leaves behind, and ends as the program ends.
+//! `--init`: agent code stays PID 1 of the container. It forwards signals to the program, reaps
+//! orphaned processes, and exits with the program's status.
 
 use crate::calls;
 use crate::power::say;
@@ -19,7 +19,7 @@ pub fn take_name(program: &[String]) {
     let line: String = words.flat_map(|word| [word, "\0"]).collect();
     // For as long as the process lives.
     if let Err(error) = calls::set_command_line(String::leak(line).as_bytes()) {
-        say(&format!("name the container's first process: {error}"));
+        say(&format!("set the name of the container's init process: {error}"));
     }
 }
 

@@ -1,5 +1,5 @@
-//! The child's way from fork to exec: PID 1 of the container, not yet its program. What is the same
-//! for a process beside it stands here too.
+//! The child that becomes PID 1 of the container, from fork to exec. The steps that it shares with
+//! execs are here too.
 
 use super::{Given, guard, mounts, terminal, verdict};
 use crate::account::{self, Account};
@@ -136,7 +136,7 @@ pub(super) fn become_program(
     calls::close_others_at_exec().during(|| "close descriptors")?;
     become_user(process.capabilities, account)?;
     if process.no_new_privileges {
-        rustix::thread::set_no_new_privs(true).during(|| "give up new privileges")?;
+        rustix::thread::set_no_new_privs(true).during(|| "set no_new_privs")?;
     }
 
     let terminal = matches!(process.stdio, Stdio::Terminal { .. });
@@ -171,7 +171,7 @@ pub(super) fn connect_stdio(
         (None, None) => return Err(Trouble::new("the process has no stdio")),
     };
     if let Some(terminal) = &terminal {
-        rustix::process::ioctl_tiocsctty(terminal).during(|| "take the terminal")?;
+        rustix::process::ioctl_tiocsctty(terminal).during(|| "set the controlling terminal")?;
     }
     // The user must be able to open /dev/stdout and the like again.
     let (uid, gid) = (Uid::from_raw(account.uid), Gid::from_raw(account.gid));
@@ -180,7 +180,7 @@ pub(super) fn connect_stdio(
         if is_null(end)? {
             continue;
         }
-        fchown(end, Some(uid), group).during(|| "give stdio to the user")?;
+        fchown(end, Some(uid), group).during(|| "change the owner of stdio")?;
     }
     rustix::stdio::dup2_stdin(ends[0]).during(|| "connect stdin")?;
     rustix::stdio::dup2_stdout(ends[1]).during(|| "connect stdout")?;
@@ -189,13 +189,13 @@ pub(super) fn connect_stdio(
 
 /// Whether this is /dev/null, which belongs to nobody.
 fn is_null(fd: &OwnedFd) -> Result<bool, Trouble> {
-    let status = rustix::fs::fstat(fd.as_fd()).during(|| "look at stdio")?;
+    let status = rustix::fs::fstat(fd.as_fd()).during(|| "stat stdio")?;
     Ok(status.st_rdev == rustix::fs::makedev(1, 3))
 }
 
 fn limit(process: &ProcessSpec) -> Result<(), Trouble> {
     let limit = Rlimit { current: Some(OPEN_FILES), maximum: Some(OPEN_FILES) };
-    setrlimit(Resource::Nofile, limit).during(|| "set the limit of open files")?;
+    setrlimit(Resource::Nofile, limit).during(|| "set the open file limit")?;
     let limit = Rlimit { current: None, maximum: None };
     for (resource, name) in [
         (Resource::Nproc, "processes"),
@@ -252,7 +252,7 @@ fn c_strings(strings: &[String]) -> Result<Vec<CString>, StartFailure> {
         .map(|string| {
             CString::new(string.as_bytes()).map_err(|_| StartFailure {
                 code: 128,
-                text: "an argument or variable holds a zero byte".to_string(),
+                text: "an argument or environment variable contains a zero byte".to_string(),
             })
         })
         .collect()

@@ -1,10 +1,11 @@
-//! A terminal's output in pieces that end where lines end, if they can.
+//! Buffers terminal output so that chunks end at line ends where possible.
 //!
-//! The kernel hands the text of a line over first and its end afterwards, and wakes the reader in between;
-//! on a machine with one CPU the reader then always gets two pieces. So what is no whole line waits a
-//! moment for the rest, as it would where reader and writer run side by side.
+//! The kernel delivers the text of a line and its line ending separately, and wakes the reader in
+//! between. With one CPU, the reader would always get two chunks. An incomplete line therefore
+//! waits briefly for its remainder, as it would if reader and writer ran in parallel.
 //!
-//! Promises: nothing waits longer than [`PATIENCE`] once somebody takes it; nothing is lost or changed.
+//! Guarantees: once output is being consumed, no byte waits longer than [`PATIENCE`]. No byte is
+//! lost or changed.
 
 use rustix::io::Errno;
 
@@ -13,7 +14,7 @@ const PATIENCE: u64 = 5_000_000;
 /// More than this is no line that somebody types or reads.
 const LINE_MAX: usize = 4096;
 
-/// What has been read of a line that is not over.
+/// The buffered part of an incomplete line.
 #[derive(Default)]
 pub struct Lines {
     begun: Vec<u8>,

@@ -1,5 +1,5 @@
-//! The container's processes that the agent starts: the main one in namespaces of its own, others
-//! beside it in the same. To the agent each is a pid and some descriptors.
+//! Starts the container's processes. The main process gets new namespaces, and execs join them. The
+//! agent tracks each process by its pid and a few descriptors.
 //!
 //! ```text
 //!  agent ── fork into namespaces ──► child: PID 1 of the container
@@ -8,10 +8,11 @@
 //!        ◄── Failed | Ready ────────  user, capabilities, working directory, program
 //!        ◄── End ───────────────────  exec
 //! ```
-//! One beside it finds all that in place and only enters ([`beside`]).
 //!
-//! Verdicts come over a socket, so a child that hangs in the image's files never holds the agent
-//! up.
+//! An exec only enters the existing namespaces ([`beside`]).
+//!
+//! The child reports over a socket, so a child that hangs on the image's files never blocks the
+//! agent.
 
 mod beside;
 mod fill;
@@ -43,7 +44,7 @@ use verdict::Verdict;
 /// processor goes from one process to the other.
 pub const PIPE: usize = 256 << 10;
 
-/// What the child is given besides the spec.
+/// The descriptors that the child receives in addition to the spec.
 pub struct Given {
     pub verdicts: OwnedFd,
     /// stdin, stdout, stderr; `None` with a terminal, which the child makes itself.
@@ -68,7 +69,7 @@ pub struct Process {
     wants_stdin: bool,
 }
 
-/// What became of the start.
+/// The result of starting a process.
 pub enum News {
     Ready,
     Failed(StartFailure),
@@ -191,7 +192,7 @@ impl Process {
                 }
                 Verdict::End => {
                     self.verdicts = None;
-                    let text = "the container's process died while it was set up".to_string();
+                    let text = "the container's process died during setup".to_string();
                     return Ok(Some(News::Failed(StartFailure { code: 128, text })));
                 }
             }
@@ -279,7 +280,7 @@ impl Process {
         for killed in [kill_process(pid, Signal::KILL), kill_process_group(pid, Signal::KILL)] {
             match killed {
                 Ok(()) | Err(Errno::SRCH) => {}
-                Err(error) => return Err(error).during(|| "kill a process with its group"),
+                Err(error) => return Err(error).during(|| "kill a process group"),
             }
         }
         Ok(())
@@ -313,7 +314,7 @@ fn number_inside(pid: u32) -> u32 {
     inside.and_then(|number| number.parse().ok()).unwrap_or(0)
 }
 
-/// The agent's ends of what connects it with a process.
+/// The agent's ends of the descriptors that connect it to a process.
 struct Ours {
     verdicts: OwnedFd,
     stdio: [Option<OwnedFd>; 3],
@@ -324,7 +325,7 @@ fn connect(stdio: Stdio) -> Result<(Ours, Given), Trouble> {
     let flags = SocketFlags::CLOEXEC;
     let (verdicts, childs_verdicts) =
         socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, flags, None)
-            .during(|| "make a socket to the container's process")?;
+            .during(|| "create a socket to the container's process")?;
     not_blocking(&verdicts)?;
     let (ours, childs) = match stdio {
         Stdio::Terminal { .. } => ([None, None, None], None),
@@ -338,7 +339,7 @@ fn connect(stdio: Stdio) -> Result<(Ours, Given), Trouble> {
 
 /// Three pipes: our ends, which do not block, and the process's.
 fn pipes(stdin: bool) -> Result<([Option<OwnedFd>; 3], [OwnedFd; 3]), Trouble> {
-    let make = || pipe_with(PipeFlags::CLOEXEC).during(|| "make a pipe");
+    let make = || pipe_with(PipeFlags::CLOEXEC).during(|| "create a pipe");
     let (stdout, childs_stdout) = make()?;
     let (stderr, childs_stderr) = make()?;
     not_blocking(&stdout)?;
@@ -355,5 +356,5 @@ fn pipes(stdin: bool) -> Result<([Option<OwnedFd>; 3], [OwnedFd; 3]), Trouble> {
 }
 
 fn not_blocking(fd: &OwnedFd) -> Result<(), Trouble> {
-    rustix::io::ioctl_fionbio(fd, true).during(|| "make a descriptor not block")
+    rustix::io::ioctl_fionbio(fd, true).during(|| "make a descriptor non-blocking")
 }

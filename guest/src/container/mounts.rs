@@ -1,10 +1,9 @@
-//! The container's view of files: overlay as root, and Docker's mounts in it.
+//! The container's file system: an overlay as root, with Docker's standard mounts.
 //!
-//! The root is moved over the initramfs's and entered, and the agent's other mounts are gone from
-//! this namespace before, so nothing of the agent's can be reached: not by links, not by chroot.
-//! A container that was given SYS_ADMIN can unmount its root and then finds the initramfs below it;
-//! that holds no more than the agent's own file. Everything inside is mounted from inside, so that
-//! links in the image lead nowhere else.
+//! The agent's other mounts are first removed from the namespace. The root is then moved over the
+//! initramfs and entered. Neither links nor chroot can reach the agent's files. A container with
+//! SYS_ADMIN can unmount its root and see the initramfs, which holds only the agent's executable.
+//! All further mounts are made from inside the root, so links in the image cannot escape it.
 
 use super::volumes::{Taken, Volumes};
 use crate::power::say;
@@ -65,7 +64,7 @@ pub fn enter(spec: &GuestSpec) -> Result<(), Trouble> {
     let has_own_table = fs::symlink_metadata(format!("{UPPER}{MOUNT_TABLE}")).is_ok();
     std::env::set_current_dir(ROOT).during(|| "enter the container's root")?;
     for target in ["/sys/fs/cgroup", "/sys", "/proc", "/dev", DELTA, BASE] {
-        unmount(target, UnmountFlags::DETACH).during(|| format!("leave {target}"))?;
+        unmount(target, UnmountFlags::DETACH).during(|| format!("unmount {target}"))?;
     }
     mount_move(".", "/").during(|| "move the container's root into place")?;
     rustix::process::chroot(".").during(|| "change the root")?;
@@ -95,7 +94,7 @@ pub fn enter(spec: &GuestSpec) -> Result<(), Trouble> {
     volumes.filled()
 }
 
-/// What the container has at a path in place of what its image has there.
+/// What is mounted at a path of the container, over the image's files.
 enum Place<'a> {
     Tmpfs(&'a TmpfsMount),
     Directory,
@@ -175,9 +174,9 @@ pub fn protect(spec: &GuestSpec) -> Result<(), Trouble> {
             Ok(found) if found.is_dir() => {
                 let flags = MountFlags::RDONLY | NO_SUID_DEV_EXEC;
                 mount("tmpfs", path, "tmpfs", flags, c"size=0k")
-                    .during(|| format!("hide {path}"))?;
+                    .during(|| format!("mask {path}"))?;
             }
-            Ok(_) => mount_bind_recursive("/dev/null", path).during(|| format!("hide {path}"))?,
+            Ok(_) => mount_bind_recursive("/dev/null", path).during(|| format!("mask {path}"))?,
             // A kernel without it has nothing to hide.
             Err(_) => {}
         }
@@ -236,9 +235,9 @@ fn devices() -> Result<(), Trouble> {
         let path = format!("/dev/{name}");
         let mode = Mode::from_raw_mode(0o666);
         mknodat(CWD, path.as_str(), FileType::CharacterDevice, mode, makedev(major, minor))
-            .during(|| format!("make {path}"))?;
+            .during(|| format!("create {path}"))?;
         // The umask took some of it away.
-        chmod(path.as_str(), mode).during(|| format!("open {path} to everybody"))?;
+        chmod(path.as_str(), mode).during(|| format!("set the mode of {path}"))?;
     }
     for (path, target) in LINKS {
         symlink(target, path).during(|| format!("link {path}"))?;
@@ -258,7 +257,7 @@ fn make_device(device: &Device) -> Result<(), Trouble> {
         DeviceKind::Block => FileType::BlockDevice,
         DeviceKind::Character | DeviceKind::All => FileType::CharacterDevice,
     };
-    let (mode, doing) = (Mode::from_raw_mode(0o666), || format!("make {}", device.path));
+    let (mode, doing) = (Mode::from_raw_mode(0o666), || format!("create {}", device.path));
     fs::create_dir_all(parent).during(doing)?;
     match mknodat(CWD, path, kind, mode, makedev(major, minor)) {
         Err(Errno::EXIST) => Ok(()),
@@ -272,7 +271,7 @@ fn docker_files(has_own_table: bool) -> Result<(), Trouble> {
     const MARKER: &str = "/.dockerenv";
     if fs::symlink_metadata(MARKER).is_err() {
         make_file(MARKER)?;
-        chmod(MARKER, Mode::from_raw_mode(0o755)).during(|| format!("make {MARKER}"))?;
+        chmod(MARKER, Mode::from_raw_mode(0o755)).during(|| format!("create {MARKER}"))?;
     }
     match fs::symlink_metadata(MOUNT_TABLE) {
         _ if has_own_table => return Ok(()),
@@ -292,7 +291,7 @@ fn detached_host_files() -> Result<Vec<OwnedFd>, Trouble> {
         .iter()
         .map(|name| {
             let path = format!("{HOST_FILES}/{name}");
-            open_tree(CWD, path.as_str(), flags).during(|| format!("take {path}"))
+            open_tree(CWD, path.as_str(), flags).during(|| format!("clone the mount of {path}"))
         })
         .collect()
 }
@@ -314,17 +313,17 @@ pub fn make_file(path: &str) -> Result<(), Trouble> {
         match fs::OpenOptions::new().append(true).create(true).open(&target) {
             Ok(_) => return Ok(()),
             Err(error) if error.kind() == ErrorKind::NotFound => {}
-            Err(error) => return Err(error).during(|| format!("make {}", target.display())),
+            Err(error) => return Err(error).during(|| format!("create {}", target.display())),
         }
-        let next = fs::read_link(&target).during(|| format!("make {}", target.display()))?;
+        let next = fs::read_link(&target).during(|| format!("create {}", target.display()))?;
         target = target.parent().unwrap_or(Path::new("/")).join(next);
     }
-    Err(Trouble::new(format!("make {path}: too many links")))
+    Err(Trouble::new(format!("create {path}: too many links")))
 }
 
 /// As the kernel takes options.
 pub fn c_string(text: String) -> Result<CString, Trouble> {
-    CString::new(text).map_err(|_| Trouble::new("a mount option holds a zero byte"))
+    CString::new(text).map_err(|_| Trouble::new("a mount option contains a zero byte"))
 }
 
 #[cfg(test)]

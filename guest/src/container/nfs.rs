@@ -1,5 +1,5 @@
-//! Directories of NFS servers. The container's process mounts them itself, while it is being set up: if a
-//! server is gone, only that process waits, and the agent goes on.
+//! NFS volumes. The container's process mounts them during its setup, so an unreachable server
+//! blocks only that process and not the agent.
 
 use super::mounts::c_string;
 use crate::power::say;
@@ -25,11 +25,11 @@ const CLIENT: &str = "/sys/module/nfs/parameters/nfs4_unique_id";
 pub fn mount(export: &NfsExport, home: &Path, container: &ContainerId) -> Result<(), Trouble> {
     let server = export.server;
     berth_wire::nfs::ask(server, PATIENCE)
-        .during(|| format!("NFS server {server} does not answer"))?;
+        .during(|| format!("NFS server {server} does not respond"))?;
     if let Err(error) = fs::write(CLIENT, container.short()) {
         say(&format!("write {CLIENT}: {error}"));
     }
-    fs::create_dir_all(home).during(|| format!("make {}", home.display()))?;
+    fs::create_dir_all(home).during(|| format!("create {}", home.display()))?;
     let source = format!("{server}:{}", export.path);
     let options = c_string(options(export))?;
     rustix::mount::mount(&source, home, "nfs4", MountFlags::NOATIME, options.as_c_str())
@@ -58,7 +58,7 @@ pub fn make(export: &NfsExport, home: &Path, directory: &str) -> Result<(), Trou
         match made {
             // Another container was faster.
             Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
-            outcome => outcome.during(|| format!("make {directory} on {}", export.server))?,
+            outcome => outcome.during(|| format!("create {directory} on {}", export.server))?,
         }
     }
     Ok(())

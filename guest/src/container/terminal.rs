@@ -15,7 +15,7 @@ pub fn make(given: &Given, rows: u16, columns: u16, console: bool) -> Result<Own
     let slave = calls::open_terminal_slave(&master).during(|| "open the terminal")?;
     resize(&slave, rows, columns);
     if console {
-        let number = calls::terminal_number(&master).during(|| "ask for the terminal's number")?;
+        let number = calls::terminal_number(&master).during(|| "get the terminal's number")?;
         super::mounts::bind_file(&format!("/dev/pts/{number}"), "/dev/console")?;
     }
     verdict::tell_terminal(&given.verdicts, master.as_fd())?;

@@ -1,4 +1,4 @@
-//! What the child tells the agent before it becomes the container's program.
+//! The reports that the child sends to the agent before it executes the container's program.
 
 use crate::source::Source;
 use crate::trouble::{Trouble, While as _};
@@ -12,6 +12,7 @@ use rustix::net::{
 use std::io::{IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
 
+/// A report from the child during its setup.
 pub enum Verdict {
     /// The master of the process's terminal.
     Terminal(OwnedFd),
@@ -42,7 +43,7 @@ pub fn receive(source: &mut Source) -> Result<Option<Verdict>, Trouble> {
             source.readable = false;
             return Ok(None);
         }
-        Err(error) => return Err(error).during(|| "hear the container's process"),
+        Err(error) => return Err(error).during(|| "read from the container's process"),
     };
     let descriptor = control.drain().find_map(|message| {
         if let RecvAncillaryMessage::ScmRights(mut descriptors) = message {
@@ -59,7 +60,7 @@ pub fn receive(source: &mut Source) -> Result<Option<Verdict>, Trouble> {
             code: *code,
             text: String::from_utf8_lossy(text).into_owned(),
         }),
-        (Some(_), _) => return Err(Trouble::new("the container's process said nonsense")),
+        (Some(_), _) => return Err(Trouble::new("the container's process sent an invalid message")),
     }))
 }
 
@@ -70,7 +71,7 @@ pub fn tell_terminal(socket: &OwnedFd, master: BorrowedFd<'_>) -> Result<(), Tro
     control.push(SendAncillaryMessage::ScmRights(&descriptors));
     sendmsg(socket, &[IoSlice::new(&[TERMINAL])], &mut control, SendFlags::empty())
         .map(drop)
-        .during(|| "hand over the terminal")
+        .during(|| "send the terminal to the agent")
 }
 
 pub fn tell_ready(socket: &OwnedFd) -> Result<(), Trouble> {

@@ -1,11 +1,11 @@
-//! Volumes on their way into the container.
+//! Mounts volumes into the container.
 //!
 //! ```text
 //!  take ──► the root is entered ──► look_at_image ──► each is mounted, and filled if it is empty ──► filled
 //! ```
-//! Promises: the container sees nothing of a volume but its mounts. What the image has at a volume's path is
-//! offered to it at the container's first start and not again, where Docker offers it when the container is
-//! created.
+//!
+//! Guarantees: the container sees only the mounted parts of a volume. A volume is populated from
+//! the image only at the container's first start. Docker does this when the container is created.
 
 use super::mounts::{attach, make_directory, make_file};
 use super::{fill, nfs};
@@ -33,6 +33,7 @@ pub struct Volumes {
     _locks: Vec<File>,
 }
 
+/// A volume's detached mount, ready to be attached in the container.
 pub struct Taken {
     mount: VolumeMount,
     /// A mount that hangs nowhere yet.
@@ -67,7 +68,7 @@ impl Volumes {
         }
         for volume in volumes.keys() {
             let home = home(*volume);
-            unmount(&home, UnmountFlags::DETACH).during(|| format!("leave {}", home.display()))?;
+            unmount(&home, UnmountFlags::DETACH).during(|| format!("unmount {}", home.display()))?;
         }
         let delta = if Path::new(DELTA).join(FILLED).exists() {
             None
@@ -106,7 +107,7 @@ impl Taken {
 
     pub fn mount(&self) -> Result<(), Trouble> {
         let path = self.path();
-        let found = fstat(&self.files).during(|| format!("look at the volume for {path}"))?;
+        let found = fstat(&self.files).during(|| format!("inspect the volume for {path}"))?;
         let is_directory = FileType::from_raw_mode(found.st_mode).is_dir();
         if is_directory {
             make_directory(path)?;
@@ -128,7 +129,7 @@ impl Taken {
         let volume = Path::new(path).canonicalize().during(|| format!("find {path}"))?;
         fill::fill(image.as_deref().map(Path::new), &volume).map_err(|trouble| {
             let text = trouble.text();
-            Trouble::new(format!("fill the volume at {path} with what the image has there: {text}"))
+            Trouble::new(format!("populate the volume at {path} from the image: {text}"))
         })
     }
 }
@@ -136,12 +137,12 @@ impl Taken {
 /// The volume, or a file or directory in it, as a detached mount. No link in `subpath` leads out of the volume.
 fn detach(volume: &Volume, subpath: &str) -> Result<OwnedFd, Trouble> {
     let (name, path_only) = (&volume.name, OFlags::PATH | OFlags::CLOEXEC);
-    let taking = || format!("take volume {name}");
+    let taking = || format!("clone the mount of volume {name}");
     let mut source = open(place(volume), path_only, Mode::empty()).during(taking)?;
     if !subpath.is_empty() {
         source = match openat2(&source, subpath, path_only, Mode::empty(), ResolveFlags::BENEATH) {
             Err(Errno::XDEV) => {
-                return Err(Trouble::new(format!("path {subpath} leads out of volume {name}")));
+                return Err(Trouble::new(format!("path {subpath} is outside of volume {name}")));
             }
             opened => opened.during(|| format!("cannot access path {subpath} of volume {name}"))?,
         };

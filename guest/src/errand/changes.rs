@@ -1,5 +1,5 @@
-//! What of the container's files differs from its image: what lies in the overlay's upper layer, held
-//! against the base.
+//! Lists the files that differ from the image, by comparing the overlay's upper layer with the base
+//! disk.
 
 use crate::root::{BASE, UPPER};
 use crate::trouble::{Trouble, While as _};

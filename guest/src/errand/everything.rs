@@ -1,8 +1,8 @@
-//! All files of a container, or what differs from its image, as a tar archive: what `docker export` and
-//! `docker commit` need.
+//! Writes a tar archive of all of a container's files (`docker export`), or of its changes to the
+//! image (`docker commit`).
 //!
-//! Looks from outside, where nothing is mounted over the container's files. Of what differs, a removed
-//! file is a whiteout and a directory made anew is marked, as layers of images have it.
+//! The files are read from outside the container, where no mounts cover them. An archive of changes
+//! uses the image layer format: a removed file is a whiteout, and a recreated directory is opaque.
 
 use super::changes::SURROUNDINGS;
 use super::pack::Packer;
@@ -13,6 +13,7 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
+/// Which files an archive contains.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum What {
     All,

@@ -1,10 +1,11 @@
-//! What the agent does itself in the container's files, in a process of its own beside the main one.
+//! Guest operations: work that the agent performs on the container's files, in a separate process.
 //!
-//! It belongs to the container's pid namespace, and so ends with it; but not to its cgroup, so that a
-//! frozen or full container can still be looked into. Bytes go over stdin and stdout.
+//! The process joins the container's pid namespace, so it ends with the container. It does not join
+//! the container's cgroup, so a container that is frozen or at its limits can still be inspected.
+//! Data passes through stdin and stdout.
 //!
-//! Promises: a path leads nowhere but into the container; what cannot be done is said before anything
-//! is written, or else ends in a word on stderr and a code that is not 0.
+//! Guarantees: no path resolves outside the container. A failure is either reported before any
+//! output, or ends the process with a message on stderr and a non-zero exit code.
 
 mod changes;
 mod everything;
@@ -60,12 +61,13 @@ pub fn run(errand: Errand, main: &OwnedFd, given: Given) -> ! {
 type Work = Box<dyn FnOnce() -> Result<(), Trouble>>;
 
 fn connect(main: &OwnedFd, given: &Given) -> Result<(), Trouble> {
-    let ends = given.stdio.as_ref().ok_or_else(|| Trouble::new("an errand has no terminal"))?;
+    let ends = given.stdio.as_ref().ok_or_else(|| Trouble::new("a guest operation cannot have a \
+         terminal"))?;
     rustix::stdio::dup2_stdin(&ends[0]).during(|| "connect stdin")?;
     rustix::stdio::dup2_stdout(&ends[1]).during(|| "connect stdout")?;
     rustix::stdio::dup2_stderr(&ends[2]).during(|| "connect stderr")?;
     let kept = [main.as_raw_fd(), given.verdicts.as_raw_fd()];
-    calls::close_all_but(&kept).during(|| "let go of the agent's descriptors")
+    calls::close_all_but(&kept).during(|| "close the agent's descriptors")
 }
 
 /// All that can fail before there is an answer.
@@ -123,7 +125,7 @@ fn whole(end: BorrowedFd<'_>) -> Result<File, Trouble> {
 
 fn write(bytes: &[u8]) -> Result<(), Trouble> {
     let mut out = std::io::stdout().lock();
-    out.write_all(bytes).and_then(|()| out.flush()).during(|| "write the answer")
+    out.write_all(bytes).and_then(|()| out.flush()).during(|| "write the response")
 }
 
 /// From the container's root. A slash or dot at the end stays: it makes a link be followed.

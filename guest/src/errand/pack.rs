@@ -1,5 +1,5 @@
-//! A file or directory as a tar archive, as Docker writes them: numbers of owners, links as links,
-//! several names of one file as hard links, and no sockets.
+//! Writes a file or directory as a tar archive, as Docker does: with numeric owners, with symbolic
+//! and hard links preserved, and without sockets.
 
 use crate::trouble::{Trouble, While as _};
 use rustix::fs::{NFS_SUPER_MAGIC, statfs};
@@ -79,7 +79,7 @@ impl<W: Write> Packer<W> {
 
     pub fn finish(self) -> Result<(), Trouble> {
         let finished = self.builder.into_inner().and_then(|mut out| out.flush());
-        finished.during(|| "end the archive")
+        finished.during(|| "finish the archive")
     }
 
     /// An empty file of this name.

@@ -1,7 +1,7 @@
-//! A tar archive into a directory of the container.
+//! Extracts a tar archive into a directory of the container.
 //!
-//! Promises: nothing is written outside of that directory, whatever names and links the archive or
-//! the directory holds. Files come as they were: kind, owner, mode, times and extended attributes.
+//! Guarantees: nothing is written outside that directory, whatever names and links the archive or
+//! the directory contains. File type, owner, mode, times and extended attributes are preserved.
 
 mod properties;
 
@@ -19,6 +19,7 @@ use std::path::{Component, Path, PathBuf};
 /// Most of a file that is written at once.
 const PIECE: usize = 256 << 10;
 
+/// Options for extracting an archive.
 pub struct Rules {
     /// A directory is never replaced by anything else, nor anything else by one.
     pub keep_kinds: bool,

@@ -1,4 +1,4 @@
-//! Metrics of silent hosts, and of what is done about them.
+//! Metrics of unresponsive hosts, fencing and failover.
 
 use super::{counter, counters, gauge, gauges};
 use prometheus::{IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Registry, Result};
@@ -24,37 +24,45 @@ impl AvailabilityMetrics {
             stalls: counter(
                 registry,
                 "berth_scheduler_leader_stalls_total",
-                "Times that this leader stood still for seconds, and began all timers of silent hosts anew.",
+                "Times that this leader stalled for seconds and restarted all timers for \
+                 unresponsive hosts.",
             )?,
             fence_commands_failed: counter(
                 registry,
                 "berth_scheduler_fence_commands_failed_total",
-                "Fence commands that did not switch their host off; the log says why. Raise an alarm.",
+                "Fence commands that failed to power off their host. The log has the reason. Alert \
+                 when it rises.",
             )?,
             found: gauges(
                 registry,
                 "berth_scheduler_silent_hosts",
-                "Hosts that are silent or lack a datastore for their runs, by what is the matter with them.",
+                "Hosts that are unresponsive or have lost a datastore. `finding` is the diagnosis: \
+                 `suspect` (not known yet), `agent-down` (the keeper runs, the node does not), \
+                 `partitioned` (reaches others but no leader), `isolated` (reaches none), `dead` \
+                 (its leases expired, or it returned without its VMs), `unheard` (unresponsive for \
+                 long, with unreadable leases) or `datastore-lost` (connected, but without a \
+                 datastore that its runs use).",
                 "finding",
                 &FINDINGS,
             )?,
             steps: counters(
                 registry,
                 "berth_scheduler_incident_steps_total",
-                "Findings, fences and proofs that this leader has recorded.",
+                "Incident steps that this leader recorded. `step` is the command: `judge_host` (a \
+                 diagnosis), `fence_host`, `confirm_fence` or `declare_dead`.",
                 "step",
                 &STEPS,
             )?,
             brakes: gauge(
                 registry,
                 "berth_scheduler_brakes",
-                "Clusters in which so many hosts fell silent at once that nothing is started elsewhere. \
-                 Raise an alarm.",
+                "Clusters whose brake (HA circuit breaker) is engaged: so many hosts became \
+                 unresponsive at once that failover is suspended. Alert when it is not 0.",
             )?,
             recovering: gauge(
                 registry,
                 "berth_scheduler_recovering_container_vms",
-                "Container VMs that were lost with their host and do not run again yet.",
+                "Container VMs that were lost with their host and are not running again yet.",
             )?,
         })
     }

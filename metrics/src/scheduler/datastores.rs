@@ -17,16 +17,19 @@ impl DatastoreMetrics {
         Ok(Self {
             charged: by_name(
                 "berth_scheduler_datastore_charged_bytes",
-                "What disks on a datastore may grow to together.",
+                "Bytes allocated on the datastore: the sum of the sizes that its disks can grow \
+                 to.",
             )?,
             limit: by_name(
                 "berth_scheduler_datastore_limit_bytes",
-                "What the policies of its clusters let that be.",
+                "Maximum bytes that can be allocated on the datastore under the policies of its \
+                 clusters.",
             )?,
             alarm: by_name(
                 "berth_scheduler_datastore_alarm",
-                "1 where no host reaches it, some cannot use it or find it slow, little space is left, or \
-                 more is promised than may be; `berth get datastores` says which. Raise an alarm.",
+                "1 if the datastore needs attention: no host can access it, some hosts cannot use \
+                 it or find it slow, it is low on space, or its allocation exceeds the limit. \
+                 `berth get datastores` shows the cause. Alert when it is 1.",
             )?,
         })
     }

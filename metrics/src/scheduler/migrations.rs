@@ -1,6 +1,6 @@
 //! Metrics of migrations and drains: `berth_scheduler_migration*`.
 //!
-//! Promises: only the replica that leads counts, so sums over replicas count each migration once.
+//! Guarantees: only the leader counts, so a sum over replicas counts each migration once.
 
 use prometheus::{
     Histogram, HistogramOpts, IntCounter, IntCounterVec, IntGauge, Opts, Registry, Result,
@@ -29,36 +29,41 @@ impl MigrationMetrics {
             proposals: IntCounterVec::new(
                 Opts::new(
                     "berth_scheduler_migration_proposals_total",
-                    "Moves that the leader proposed by itself, and whether they were taken.",
+                    "Migrations that the leader proposed automatically. `cause` is the reason, \
+                     such as `drain` or `balance`. `outcome` is `taken` (accepted) or `refused`.",
                 ),
                 &["cause", "outcome"],
             )?,
             ended: IntCounterVec::new(
-                Opts::new("berth_scheduler_migrations_total", "Migrations that have ended."),
+                Opts::new("berth_scheduler_migrations_total", "Finished migrations. `manner` is \
+                     `live` or `cold`. `cause` is `operator`, `drain`, `balance`, `rule`, \
+                     `move-back` or `found` (discovered after a restore). `outcome` is `moved`, \
+                     `failed` or `cancelled`."),
                 &["manner", "cause", "outcome"],
             )?,
-            open: IntGauge::new("berth_scheduler_migrations_open", "Migrations under way.")?,
+            open: IntGauge::new("berth_scheduler_migrations_open", "Migrations in progress.")?,
             drains: IntGauge::new(
                 "berth_scheduler_hosts_drained",
-                "Hosts that are drained or shut down, empty or not yet.",
+                "Hosts that are being drained or shut down, including those that are already \
+                 empty.",
             )?,
             seconds: histogram(
                 "berth_scheduler_migration_seconds",
-                "How long live migrations took that moved their container VM.",
+                "Duration in seconds of successful live migrations.",
                 &[0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 120.0, 300.0, 900.0],
             )?,
             downtime_seconds: histogram(
                 "berth_scheduler_migration_downtime_seconds",
-                "How long their guests stood still.",
+                "Guest downtime in seconds during successful live migrations.",
                 &[0.005, 0.01, 0.025, 0.05, 0.1, 0.2, 0.3, 0.5, 1.0, 2.5, 5.0],
             )?,
             sent_bytes: IntCounter::new(
                 "berth_scheduler_migration_sent_bytes_total",
-                "What they sent from host to host.",
+                "Bytes sent between hosts by successful live migrations.",
             )?,
             usage_dropped: IntCounter::new(
                 "berth_scheduler_usage_dropped_total",
-                "Measurements of hosts that were dropped because too many waited.",
+                "Usage reports from hosts that were dropped because the queue was full.",
             )?,
         };
         for counters in [&metrics.proposals, &metrics.ended] {

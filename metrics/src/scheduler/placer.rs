@@ -1,9 +1,9 @@
-//! What one desk of a replica measures.
+//! Metrics of one placement worker.
 
 use super::{PLACEMENT_OUTCOMES, PLACEMENT_REQUESTS};
 use prometheus::{Histogram, IntCounter, IntGauge};
 
-/// One desk's handles: nothing is looked up for a single item.
+/// The handles of one placement worker. They are resolved once, so no item needs a label lookup.
 #[derive(Debug)]
 pub struct PlacerMetrics {
     pub(super) decisions: IntCounter,
@@ -61,7 +61,7 @@ impl PlacerMetrics {
     }
 }
 
-/// One holder's part of a gauge that several share; gone with its holder.
+/// One owner's share of a gauge that several owners add to. Dropping it subtracts the share.
 #[derive(Debug)]
 pub(super) struct Part {
     sum: IntGauge,

@@ -1,8 +1,7 @@
-//! Debian file systems, made by mmdebstrap from the package archive.
+//! Debian file systems, built by mmdebstrap from the package archive.
 //!
-//! A file system with more packages is made from the ground as well, not on top of another: the upper
-//! layer of an image is then the difference of two trees, and nothing is run here as root that
-//! mmdebstrap does not run anyway.
+//! A file system with more packages is also built from scratch. The upper layer of an image is the
+//! difference between two trees, so nothing but mmdebstrap has to run as root.
 
 use std::fs::{self, File};
 use std::path::Path;
@@ -45,7 +44,7 @@ pub fn bootstrap(work: &Path, packages: &[&str]) -> Result<Tree> {
     }
     run.arg(SUITE).arg(&tar).env("SOURCE_DATE_EPOCH", EPOCH.to_string());
     let out = File::create(&log).with_context(|| format!("cannot write {}", log.display()))?;
-    say(&format!("making a Debian file system ({name})"));
+    say(&format!("building a Debian file system ({name})"));
     succeed(run.stdin(std::process::Stdio::null()).stdout(out.try_clone()?).stderr(out))
         .with_context(|| format!("mmdebstrap failed with:\n{}", tail(&log)))?;
     let mut tree = Tree::from_tar(&tar)?;

@@ -1,5 +1,5 @@
-//! The hello-world image: one program that says a sentence and ends. It is put together here byte by
-//! byte, as a compiler would make a hundred times of it.
+//! The hello-world image: one program that prints a message and exits. Its bytes are assembled
+//! here, because a compiled program would be a hundred times larger.
 
 use crate::images::tree::Tree;
 

@@ -1,8 +1,9 @@
-//! `cargo xtask images`: real images without a registry, as archives that `docker load` takes.
+//! `cargo xtask images`: builds real images without a registry, as archives for `docker load`.
 //!
-//! [`recipes`] says what they are, [`debian`] and [`busybox`] make file trees ([`tree`]), [`layer`]
-//! turns trees into tar files, [`archive`] packs layers into an image. The directory is named after
-//! the recipes, so that they are made once; packages inside are as new as the archive was then.
+//! [`recipes`] defines the images. [`debian`] and [`busybox`] build file trees ([`tree`]),
+//! [`layer`] writes trees as tar files, and [`archive`] packs layers into an image. The output
+//! directory is named after the recipes, so the images are built once. Their packages have the
+//! versions that Debian's archive had at that time.
 
 mod archive;
 mod busybox;
@@ -61,13 +62,13 @@ fn make(cache: &Cache, apt: &Apt, folder: &str, recipes: &[&Recipe]) -> Result<P
     let busybox = apt.unpacked(cache, "busybox-static", false)?;
     cache.publish(&entry, |folder| {
         let work = folder.join(".work");
-        fs::create_dir(&work).with_context(|| format!("cannot make {}", work.display()))?;
+        fs::create_dir(&work).with_context(|| format!("cannot create {}", work.display()))?;
         let bootstraps = Bootstraps::run(&work, recipes)?;
         for recipe in recipes {
             let file = folder.join(format!("{}.tar", recipe.name));
             let layers = layers(recipe, &bootstraps, &busybox)
                 .and_then(|layers| archive::write(&file, &work, recipe, &layers))
-                .with_context(|| format!("cannot make the image {}", recipe.name))?;
+                .with_context(|| format!("cannot build the image {}", recipe.name))?;
             let size = file.metadata()?.len().div_ceil(1 << 20);
             say(&format!("image {}: {layers} layer(s), {size} MiB", recipe.name));
         }
@@ -99,7 +100,7 @@ impl Bootstraps {
             runs.into_iter()
                 .map(|(packages, run)| {
                     let outcome =
-                        run.join().map_err(|_| anyhow!("making {packages:?} panicked"))?;
+                        run.join().map_err(|_| anyhow!("the bootstrap of {packages:?} panicked"))?;
                     Ok((packages, outcome?))
                 })
                 .collect::<Result<Vec<_>>>()
@@ -109,7 +110,7 @@ impl Bootstraps {
 
     fn with(&self, packages: &[&str]) -> Result<&Tree> {
         let made = self.made.iter().find(|(made, _)| *made == packages);
-        made.map(|(_, tree)| tree).context("a file system that was not asked for")
+        made.map(|(_, tree)| tree).context("this file system was not bootstrapped")
     }
 }
 

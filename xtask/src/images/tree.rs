@@ -100,7 +100,7 @@ impl Tree {
         let mut tree = Tree::default();
         let mut archive = read().with_context(|| format!("cannot read {}", file.display()))?;
         for entry in archive.entries()? {
-            let mut entry = entry.with_context(|| format!("{} is broken", file.display()))?;
+            let mut entry = entry.with_context(|| format!("{} is corrupt", file.display()))?;
             let path = relative(&entry.path()?)?;
             let mut attributes = BTreeMap::new();
             if let Some(extensions) = entry.pax_extensions()? {
@@ -113,7 +113,8 @@ impl Tree {
             }
             let header = entry.header();
             let target = || entry.link_name().ok().flatten().map(|it| it.into_owned());
-            let target = || target().with_context(|| format!("{}: no target", path.display()));
+            let target = || target().with_context(|| format!("{}: the link has no \
+                 target", path.display()));
             let entry_type = header.entry_type();
             let (mode, uid, gid) = (header.mode()? & 0o7777, header.uid()?, header.gid()?);
             let modified = header.mtime()?;
@@ -141,7 +142,7 @@ impl Tree {
     fn order_hard_links(&mut self) -> Result<()> {
         for (target, names) in self.hard_links() {
             let Some(node) = self.nodes.get(&target).cloned() else {
-                bail!("{} is a hard link to nothing", names[0].display());
+                bail!("{} is a hard link to a missing file", names[0].display());
             };
             let Some(first) = names.iter().chain([&target]).min().cloned() else { continue };
             for name in names.iter().chain([&target]) {
@@ -275,7 +276,7 @@ fn relative(path: &Path) -> Result<PathBuf> {
             Component::Normal(name) => clean.push(name),
             Component::CurDir | Component::RootDir => {}
             Component::ParentDir | Component::Prefix(_) => {
-                bail!("{} leads out of the tree", path.display())
+                bail!("{} is outside of the tree", path.display())
             }
         }
     }

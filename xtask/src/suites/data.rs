@@ -155,7 +155,7 @@ fn json_lines(berth: &mut Command) -> Result<Vec<Value>> {
     }
     let errors = String::from_utf8_lossy(&output.stderr);
     let errors = errors.split_whitespace().collect::<Vec<_>>().join(" ");
-    ensure!(output.status.success(), "berth ended with {}: {errors}", output.status);
+    ensure!(output.status.success(), "berth exited with {}: {errors}", output.status);
     Ok(lines)
 }
 

@@ -73,8 +73,8 @@ fn can_virtualise(processor: &str) -> bool {
     processor.split_whitespace().any(|word| ["vmx", "svm"].contains(&word))
 }
 
-/// Programs that only tests call. Their Debian packages would start services, so where the machine
-/// does not have them already they are unpacked into the cache and not installed.
+/// A program that only tests run. Its Debian package would start a service, so it is unpacked into
+/// the cache unless the machine already has it.
 struct Borrowed {
     prometheus: PathBuf,
     promtool: PathBuf,

@@ -96,7 +96,7 @@ fn prepare(
     check: impl FnOnce(&mut Steps) -> Result<()>,
 ) -> Result<Environment> {
     let tools = if guests { tools::to_test() } else { tools::to_test_without_guests() };
-    steps.step("programs", "install what is named below and try again", || {
+    steps.step("programs", "install the packages named below and try again", || {
         Apt::new(install).ensure(&tools)
     })?;
     let (berth, mut environment) = steps.in_parallel(

@@ -49,14 +49,14 @@ pub const LONG: &[Part] = &[
     UNITS,
     PARSERS,
     Part { name: "seeds", about: "the simulator on seeds 1 to 10,000", work: Work::Seeds },
-    Part { name: "agent", about: "the guest agent in guests of its own", work: Work::AgentCases },
+    Part { name: "agent", about: "the guest agent alone, in real guests", work: Work::AgentCases },
     cells("api", "schemathesis, with its coverage phase", &["placement_api"]),
     cells(
         "replicas",
-        "faults of schedulers; the upgrade from the previous release",
+        "scheduler faults; the upgrade from the previous release",
         &["chaos", "loss_of_processes", "replicas", "restore", "rolling_upgrade"],
     ),
-    cells("availability", "five rounds of lost hosts", &["availability"]),
+    cells("availability", "five rounds of host failures", &["availability"]),
     cells("migration", "100 live migrations", &["migration", "migration_with_disks"]),
     cells(
         "networks",

@@ -1,7 +1,7 @@
-//! What the agent in a container VM answers to an errand.
+//! Decodes the guest agent's replies to guest operations.
 //!
-//! Promises: a guest is not trusted. However little its answer takes on the way, what it becomes here
-//! is bounded: so many bytes, and so many entries.
+//! Guarantees: the guest is not trusted. A decoded reply is bounded in bytes and in entries,
+//! however compact its encoding is.
 
 use berth_model::errand::{FileChange, PathInfo, ProcessInfo};
 use berth_wire::codec::{self, CodecError};
@@ -10,7 +10,7 @@ use serde::{Deserialize, Deserializer};
 use std::fmt;
 use std::marker::PhantomData;
 
-/// An answer, and how long it may be in bytes.
+/// A reply to a guest operation, with its size limit in bytes.
 pub trait Answer: DeserializeOwned {
     const LONGEST: usize;
 
@@ -58,7 +58,7 @@ impl<'de, T: Deserialize<'de>, const MOST: usize> Visitor<'de> for Entries<T, MO
         let mut taken = Vec::new();
         while let Some(entry) = entries.next_element()? {
             if taken.len() == MOST {
-                return Err(A::Error::custom(format_args!("over {MOST} entries")));
+                return Err(A::Error::custom(format_args!("more than {MOST} entries")));
             }
             taken.push(entry);
         }

@@ -1,15 +1,16 @@
-//! `docker attach`, and the attaching half of `docker run`: output of a run from its first byte,
-//! stdin back, over a connection that is taken out of HTTP.
+//! `docker attach`, and the attach half of `docker run`. A hijacked connection carries the output
+//! of a run from its first byte, and stdin in the other direction.
 //!
 //! ```text
 //!  101 or 200 at once ─► the run to attach to ─► a node's stream ─► output ──► client
 //!                        (`awaited_run`)               ▲                          │
 //!                                                      └───────── stdin ◄─────────┘
 //! ```
-//! A client attaches before it starts.
 //!
-//! Does not: take an upgraded client for gone because its sending side is closed. The stock one closes that
-//! at once where it has no stdin.
+//! A client attaches before it starts the container.
+//!
+//! Does not: treat an upgraded client as disconnected when it closes its sending side. The stock
+//! client closes it immediately when it has no stdin.
 
 use super::awaited_run::{self, AwaitedRun, Present};
 use super::following;
@@ -32,7 +33,7 @@ use tokio::sync::{Mutex, mpsc};
 /// Some clients send their query as a body, too.
 const BODY_MAX: usize = 64 << 10;
 
-/// How a client's connection leaves HTTP.
+/// How the client's connection is taken over from HTTP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Way {
     /// It asked for an upgrade.
@@ -74,8 +75,8 @@ async fn attach_by(way: Way, mut call: Call) -> Result<Answer, DockerError> {
     };
     if way == Way::Plain && attach.stdin && call.request.body().size_hint().exact().is_none() {
         return Err(DockerError::bad(
-            "stdin comes after the request, and not in it: send Content-Length: 0, or ask for an \
-             upgrade",
+            "stdin must follow the request and cannot be its body; send Content-Length: 0, or \
+             request a connection upgrade",
         ));
     }
     call.body(BODY_MAX).await?;

@@ -1,7 +1,8 @@
-//! The run that a client attaches to, which may be still to come: where it is, and its stream.
+//! Locates the run that a client attaches to, which may not have started yet, and opens its stream.
 //!
-//! Promises: the node is dialled as soon as the run has a host, so that output is not missed however
-//! short the run is; a run whose output cannot be told any more is an error, never an end without output.
+//! Guarantees: the node is dialled as soon as the run has a host, so the output of a short run is
+//! not missed. If the output is not available any more, the client gets an error and never an empty
+//! stream.
 
 use super::logs;
 use crate::docker::call::Call;
@@ -35,6 +36,7 @@ pub struct AwaitedRun {
     datastore: Option<DatastoreId>,
 }
 
+/// The state of the run when the client attached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Present {
     Running,
@@ -58,7 +60,7 @@ impl AwaitedRun {
     }
 }
 
-/// Where it is.
+/// The location of the run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Target {
     /// It has a host.

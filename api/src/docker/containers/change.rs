@@ -1,4 +1,4 @@
-//! `docker pause`, `unpause` and `rename`: what is kept of them is in the fleet.
+//! `docker pause`, `unpause` and `rename`. Their state is stored in the fleet.
 
 use super::signal::{carry_out, running_on};
 use crate::docker::answer::{self, Answer};

@@ -1,5 +1,5 @@
-//! `docker create`: translate, make the volumes that are missing, commit, and wait until a datastore is chosen
-//! or refused.
+//! `docker create`: translates the request, creates missing volumes, commits the container, and
+//! waits until a datastore is chosen or the placement is refused.
 
 use crate::docker::answer::{self, Answer};
 use crate::docker::call::{Call, View};
@@ -37,7 +37,7 @@ pub async fn create(mut call: Call) -> Result<Answer, DockerError> {
     };
     let body = call.body_with_environment(BODY_MAX).await?;
     let body = std::str::from_utf8(&body)
-        .map_err(|_| DockerError::bad("the request's body is not UTF-8"))?;
+        .map_err(|_| DockerError::bad("the request body is not UTF-8"))?;
     let document: Value = serde_json::from_str(body)
         .map_err(|error| DockerError::bad(format!("invalid JSON: {error}")))?;
     if !document.is_object() {
@@ -97,7 +97,7 @@ fn body_to_keep(body: &str, document: &Value) -> Result<String, DockerError> {
     if body.len() + rest.len() > BODY_MAX {
         let limit = BODY_MAX >> 10;
         let text = format!(
-            "the container's configuration is over the limit of {limit} KiB, in which all but \
+            "the container's configuration exceeds the limit of {limit} KiB; everything except \
              environment and arguments counts twice"
         );
         return Err(DockerError::new(StatusCode::PAYLOAD_TOO_LARGE, text));
@@ -169,7 +169,8 @@ async fn settle(call: &Call, view: &View, id: ContainerId, index: u64) -> Result
     let error = match tokio::time::timeout(PLACE_DEADLINE, placed).await {
         Ok(Ok(Created::Placed)) => return Ok(()),
         Ok(Ok(Created::Removed)) => {
-            return Err(DockerError::conflict("the container was removed while it was created"));
+            return Err(DockerError::conflict("the container was removed while it was being \
+                 created"));
         }
         Ok(Ok(Created::Refused(explanation))) => {
             let fleet = call.newest();
@@ -177,13 +178,15 @@ async fn settle(call: &Call, view: &View, id: ContainerId, index: u64) -> Result
             DockerError::no_room("take the container", &explanation, &lie.unwrap_or_default())
         }
         Ok(Err(ending)) => ending.into(),
-        Err(_) => DockerError::unavailable("no place was chosen in time; try again"),
+        Err(_) => DockerError::unavailable("timed out waiting for the container to be placed; try \
+             again"),
     };
     let remove = CommandBody::RemoveContainer { id, force: true };
     match call.submit(view.endpoint, remove).await {
         Ok(_) | Err(SubmitError::Rejected(_)) => {}
         Err(failed) => {
-            tracing::warn!(%failed, container = %id.short(), "a container VM without a place stays");
+            tracing::warn!(%failed, container = %id.short(), "cannot remove a container VM whose \
+                 placement failed");
         }
     }
     Err(error)

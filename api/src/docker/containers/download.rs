@@ -1,10 +1,13 @@
-//! Archives on their way to a client, also out of a container that moves meanwhile.
+//! Sends archives to a client, including from a container that migrates during the download.
 //!
 //! ```text
-//!  source: … archive, Moved { to } ─► the same errand at `to` ─► what the client has is compared, the rest is sent
+//!  source: … archive, Moved { to } ─► the same operation at `to` ─► what the client has is compared, the rest is sent
 //! ```
-//! Promises: a client gets an archive that one errand has packed from beginning to end, or its connection is cut.
-//! Does not: tell it why, for which an answer that has begun has no place.
+//!
+//! Guarantees: the client receives an archive identical to the output of one complete guest
+//! operation, or its connection is aborted.
+//!
+//! Does not: report the reason for an abort. A response that has started cannot carry an error.
 
 use super::following;
 use crate::docker::answer::{self, Answer, BodySender};
@@ -27,13 +30,14 @@ struct Sent {
     again: Option<Beginning>,
 }
 
+/// The length and digest of a prefix of an archive.
 #[derive(Default)]
 struct Beginning {
     length: u64,
     digest: Sha256,
 }
 
-/// Packed again, it does not begin with what the client has.
+/// The repeated archive does not start with the bytes that the client has received.
 struct Changed;
 
 pub fn send_archive(stream: NodeStream) -> Answer {
@@ -61,7 +65,8 @@ pub fn send_following(
                     forwarded?;
                     return sent.end().map_err(StreamError::from);
                 };
-                tracing::info!(%container, sent = sent.all.length, "an archive follows its run");
+                tracing::info!(%container, sent = sent.all.length, "resuming an archive download \
+                     after a migration");
                 sent.again = Some(Beginning::default());
                 stream = following::open(&call, container, to, &request).await?;
             }
@@ -78,7 +83,7 @@ async fn see_through(sending: impl Future<Output = Result<(), StreamError>>, sen
         () = sender.closed() => return,
     };
     if let Err(error) = sent {
-        tracing::warn!(%error, "an archive is cut off");
+        tracing::warn!(%error, "archive download aborted");
         // So that the client sees that it is not whole, unless that has left.
         let _ = sender.send(Err(io::Error::other(error))).await;
     }
@@ -136,7 +141,8 @@ impl Beginning {
 
 impl From<Changed> for StreamError {
     fn from(Changed: Changed) -> Self {
-        let text = "the container has moved to another host, and files that were sent have changed";
+        let text = "the container has moved to another host, and files that were already sent have \
+             changed";
         StreamError::Failed(text.to_owned())
     }
 }

@@ -1,5 +1,5 @@
-//! `docker top`, `diff` and `cp`: what the agent in a container VM does itself, so that no image needs
-//! a program for it.
+//! Guest operations: `docker top`, `diff` and `cp`. The guest agent performs them itself, so the
+//! image needs no programs for them.
 
 use super::answers::{self, Changes, Processes};
 use super::packed::Packing;
@@ -216,7 +216,7 @@ async fn visit(
         DockerError::new(error.status, format!("{error}{}", place::lie(&fleet, &vm.spec)))
     })?;
     let order = run_order(&fleet, host.id, vm)
-        .ok_or_else(|| DockerError::internal("the container's cluster is not known"))?;
+        .ok_or_else(|| DockerError::internal("the container's cluster is unknown"))?;
     let request =
         StreamRequest::Visit { container: vm.id, datastore, order: Box::new(order), errand };
     Ok(call.docker.streams.open(host, request).await?)
@@ -241,7 +241,8 @@ async fn ask<T: answers::Answer>(
                 bytes.extend_from_slice(&data);
             }
             Piece::Output { .. } => {
-                return Err(DockerError::internal("the container VM's answer is too long"));
+                return Err(DockerError::internal("the response from the container VM is too \
+                     large"));
             }
             Piece::NotStarted(failure) => return Err(failed(&failure, &path, &call.name)),
             Piece::Progress { .. }
@@ -259,7 +260,8 @@ async fn ask<T: answers::Answer>(
         }
     }
     T::read(&bytes)
-        .map_err(|error| DockerError::internal(format!("the container VM's answer: {error}")))
+        .map_err(|error| DockerError::internal(format!("invalid response from the container VM: \
+             {error}")))
 }
 
 fn failed(failure: &StartFailure, path: &str, name: &str) -> DockerError {

@@ -1,7 +1,8 @@
-//! `docker exec`: processes beside a container's main one.
+//! `docker exec`: additional processes in a running container.
 //!
-//! The node of the container's host keeps them, and hands them over with a run that moves. An exec's id leads to its
-//! container, so any replica serves any of them, and nothing of it is in the log.
+//! The node on the container's host stores the execs, and transfers them when the run migrates. An
+//! exec's id identifies its container, so any replica can serve it. Execs are not stored in the
+//! Raft log.
 
 use super::attach::wants_upgrade;
 use super::following;
@@ -26,7 +27,7 @@ use tokio::sync::{Mutex, mpsc};
 /// Longest body: a long environment fits, and a node remembers thousands.
 const BODY_MAX: usize = 128 << 10;
 
-/// An exec's id, and where it is known.
+/// An exec's id, and where to find the exec.
 struct Subject<'a> {
     exec: ExecId,
     vm: &'a ContainerVm,
@@ -216,5 +217,5 @@ async fn state(call: &Call, subject: &Subject<'_>) -> Result<ExecState, DockerEr
             return Ok(*state);
         }
     }
-    Err(DockerError::internal("the container's host said nothing of this exec"))
+    Err(DockerError::internal("the container's host returned no state for this exec"))
 }

@@ -1,10 +1,13 @@
-//! Streams that follow a run to the host that it has moved to.
+//! Resumes streams on the target host after a run migrates.
 //!
 //! ```text
 //!  source: … output, Moved { to, offset }, stdin that it did not take ─► the same request at `to`, from `offset`
 //! ```
-//! Promises: the client gets each byte once, and the process each of stdin, in their order; or the client gets an
-//! error. Does not: need a leader; nor follow an errand, of which `download` asks some again.
+//!
+//! Guarantees: the client receives each byte of output, and the process each byte of stdin, exactly
+//! once and in order. Otherwise the client gets an error.
+//!
+//! Does not: need a leader, or resume a guest operation. `download` repeats some of those.
 
 use super::output::{ClientGone, Output};
 use crate::docker::call::Call;

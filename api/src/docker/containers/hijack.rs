@@ -1,7 +1,7 @@
-//! A connection that is taken out of HTTP: stdin off it, output onto it.
+//! A hijacked connection: reads stdin from it and writes output to it.
 //!
-//! Promises: what the client sent early is its first stdin; the end of its sending side means what
-//! [`AtEof`] says; all that was written is sent before the connection closes.
+//! Guarantees: bytes that the client sent early become its first stdin. [`AtEof`] defines the
+//! effect of closing the client's sending side. All output is flushed before the connection closes.
 
 use crate::docker::answer::BodySender;
 use crate::docker::call::Call;
@@ -55,7 +55,7 @@ impl AtEof {
     }
 }
 
-/// How the session of a client ended.
+/// How a client's session ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Left {
     /// The process ended, or the client went.
@@ -82,7 +82,7 @@ pub async fn hijack<S: Future<Output = ()>>(
     tokio::select! {
         ((), written) = both => {
             if let Err(error) = written {
-                tracing::debug!(%error, "an attached client left");
+                tracing::debug!(%error, "attached client disconnected");
             }
         }
         () = cut_off(call) => {}
@@ -164,7 +164,7 @@ async fn read_client(
         let read = reader.read_buf(&mut buffer).await;
         if !matches!(read, Ok(1..)) {
             if stdin.send(Stdin::Eof).await.is_err() {
-                tracing::trace!("stdin ended after its container");
+                tracing::trace!("stdin closed after the container exited");
                 return;
             }
             // It may hear output yet, for as long as it is there.

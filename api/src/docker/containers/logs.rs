@@ -67,7 +67,8 @@ pub async fn logs(call: Call) -> Result<Answer, DockerError> {
             forwarded = following::logs(&call, container, stream, &mut output, from) => forwarded,
             () = call.peer.hung_up() => return,
             () = call.dismissed() => Ok(Err(
-                crate::streams::StreamError::Failed("your token has ended".to_owned()),
+                crate::streams::StreamError::Failed("your token has expired or was \
+                     revoked".to_owned()),
             )),
             () = stopped(call.docker.stop.clone()) => Ok(Err(
                 crate::streams::StreamError::Failed(outcome::Ending.to_string()),
@@ -98,7 +99,8 @@ pub fn source_that<'a>(
 ) -> Result<(&'a Host, DatastoreId), DockerError> {
     let datastore = vm
         .datastore
-        .ok_or_else(|| DockerError::conflict("the container has no place for output yet"))?;
+        .ok_or_else(|| DockerError::conflict("the container has no logs yet: it has not been \
+             placed on a datastore"))?;
     let own = match &vm.state {
         VmState::Starting { host, .. } | VmState::Running { host, .. } => Some(*host),
         VmState::Pending { .. }
@@ -112,7 +114,7 @@ pub fn source_that<'a>(
     let own = own.and_then(|id| fleet.host(id)).filter(reaches);
     let any = || fleet.hosts().filter(reaches).find(connected);
     let host = own.filter(connected).or_else(any).or(own).ok_or_else(|| {
-        DockerError::unavailable("no connected host reaches the container's datastore")
+        DockerError::unavailable("no connected host can access the container's datastore")
     })?;
     Ok((host, datastore))
 }

@@ -1,4 +1,4 @@
-//! Containers: one file a group of endpoints.
+//! Handlers of the container routes, with one file for each group of routes.
 
 pub mod answers;
 pub mod attach;

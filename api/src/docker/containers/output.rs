@@ -1,4 +1,5 @@
-//! Output of a container on its way from a node to a client: selected, framed, perhaps stamped.
+//! Forwards a container's output from a node to a client: selects the streams, adds frames, and
+//! optionally adds timestamps.
 
 use crate::docker::answer::BodySender;
 use crate::docker::translate::frame::{self, Channel, LineFrames, LineTimes};
@@ -8,7 +9,7 @@ use berth_model::stream::OutputStream;
 use bytes::Bytes;
 use std::io;
 
-/// What of the output a client wants, and how.
+/// The output that a client requested, and its format.
 #[derive(Clone, Debug, Default)]
 pub struct Wishes {
     pub stdout: bool,
@@ -34,7 +35,7 @@ pub struct Output {
     sender: BodySender,
 }
 
-/// Where one of the two streams stands.
+/// The line state of stdout or stderr.
 struct Lines {
     times: LineTimes,
     frames: LineFrames,
@@ -164,7 +165,7 @@ impl Output {
 
     /// Tells the client that the output was cut short, then cuts its stream off.
     pub async fn fail(self, error: &StreamError) {
-        let text = format!("the container's output was cut short: {error}");
+        let text = format!("the container's output was interrupted: {error}");
         let told = if self.wishes.raw {
             format!("\r\nberth: {text}\r\n").into_bytes()
         } else {
@@ -180,7 +181,7 @@ impl Output {
         }
         tokio::task::yield_now().await;
         if self.sender.send(Err(io::Error::other(text))).await.is_err() {
-            tracing::debug!("a client left while it was told of an error");
+            tracing::debug!("client disconnected before it received an error");
         }
     }
 }

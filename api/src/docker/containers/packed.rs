@@ -1,4 +1,5 @@
-//! Archives that clients send packed: gzip is unpacked on the way, other packings are refused.
+//! Compressed archives from clients. gzip is decompressed while streaming, and other formats are
+//! refused.
 
 use crate::docker::error::DockerError;
 use flate2::write::MultiGzDecoder;
@@ -10,7 +11,7 @@ const GZIP: &[u8] = b"\x1f\x8b\x08";
 /// bzip2, xz and zstd. A tar archive begins with a name, which none of these is.
 const OTHERS: [&[u8]; 3] = [b"BZh9", b"\xfd7zXZ\0", b"\x28\xb5\x2f\xfd"];
 
-/// How an archive comes, known from its first bytes.
+/// The compression of an archive, detected from its first bytes.
 #[derive(Default)]
 pub enum Packing {
     #[default]
@@ -31,8 +32,8 @@ impl Packing {
                 Packing::Gzip(Box::new(MultiGzDecoder::new(Vec::new())))
             } else if OTHERS.iter().any(|magic| data.starts_with(magic)) {
                 return Err(DockerError::bad(
-                    "archives packed with bzip2, xz or zstd are not taken here; send a plain tar \
-                     archive, or one packed with gzip",
+                    "archives compressed with bzip2, xz or zstd are not supported; send a plain or \
+                     gzip-compressed tar archive",
                 ));
             } else {
                 Packing::Plain
@@ -58,7 +59,7 @@ impl Packing {
 }
 
 fn broken(error: &std::io::Error) -> DockerError {
-    DockerError::bad(format!("the packed archive is broken: {error}"))
+    DockerError::bad(format!("the compressed archive is corrupt: {error}"))
 }
 
 #[cfg(test)]
@@ -83,7 +84,7 @@ mod tests {
         let packed = encoder.finish().unwrap();
         let pieces: Vec<&[u8]> = packed.chunks(777).collect();
         assert!(check(&pieces).unwrap() == text);
-        assert!(check(&pieces[..pieces.len() / 2]).unwrap_err().contains("broken"));
+        assert!(check(&pieces[..pieces.len() / 2]).unwrap_err().contains("corrupt"));
     }
 
     #[test]

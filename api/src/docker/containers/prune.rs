@@ -1,4 +1,4 @@
-//! `docker container prune`: removes what does not run.
+//! `docker container prune`: removes containers that are not running.
 
 use crate::clock;
 use crate::docker::answer::{self, Answer};

@@ -1,4 +1,5 @@
-//! `docker start`, `stop`, `restart` and `rm`: commit the intent, then wait until it is so.
+//! `docker start`, `stop`, `restart` and `rm`: commits the desired state, then waits until it is
+//! reached.
 
 use crate::docker::answer::{self, Answer};
 use crate::docker::call::{Call, View};
@@ -24,7 +25,7 @@ const START_BODY_MAX: usize = 64 << 10;
 /// Grace of a stop where neither request nor container names one.
 const GRACE_SECONDS: u32 = 10;
 
-/// Who is to be started, as it was before.
+/// The container to start, as it was before the start.
 struct Subject {
     id: ContainerId,
     name: String,
@@ -119,8 +120,8 @@ async fn start_and_settle(
         Err(_) => Err(DockerError::new(
             StatusCode::GATEWAY_TIMEOUT,
             format!(
-                "the container has not started after {} seconds and is still being started; \
-                 look with docker inspect, or take it back with docker stop",
+                "the container has not started after {} seconds and is still starting; check it \
+                 with docker inspect, or cancel the start with docker stop",
                 deadline.as_secs()
             ),
         )),
@@ -161,10 +162,10 @@ fn told(refusal: DockerError, taken_back: Result<(), SubmitError>) -> DockerErro
             refusal
         }
         Err(error) => {
-            tracing::warn!(%refusal, %error, "a refused start could not be taken back");
+            tracing::warn!(%refusal, %error, "cannot cancel a refused start");
             DockerError::unavailable(format!(
-                "{refusal}; whether the start was taken back is not known, and it may yet run: look \
-                 with docker inspect, and take it back with docker stop"
+                "{refusal}; cancelling the start was not confirmed, so the container may still \
+                 start: check it with docker inspect, and cancel the start with docker stop"
             ))
         }
     }
@@ -204,7 +205,7 @@ async fn set_console_size(call: &Call, id: ContainerId, before: &ContainerVm) {
     let request = StreamRequest::Resize { container: id, epoch: vm.epoch, rows, columns };
     if let Err(error) = call.docker.streams.carry_out(host, request).await {
         // The client sets the size again by itself once it is attached.
-        tracing::debug!(%error, container = %id.short(), "a terminal's first size was not set");
+        tracing::debug!(%error, container = %id.short(), "cannot set the initial terminal size");
     }
 }
 
@@ -283,8 +284,8 @@ pub async fn bring_down(
     match tokio::time::timeout(deadline, down).await {
         Ok(down) => Ok(down?),
         Err(_) => Err(DockerError::internal(format!(
-            "tried to stop container {}, but its host has not said that it ended; is the host \
-             connected?",
+            "tried to stop container {}, but its host has not reported that it stopped; check that \
+             the host is connected",
             call.name
         ))),
     }
@@ -341,7 +342,7 @@ mod tests {
         assert_eq!(told(refusal(), Err(gone)), refusal());
         for error in [SubmitError::Unknown, SubmitError::Rejected(Rejection::DeadlinePassed)] {
             let message = told(refusal(), Err(error)).message;
-            assert!(message.contains("it may yet run"), "{message}");
+            assert!(message.contains("the container may still start"), "{message}");
         }
     }
 }

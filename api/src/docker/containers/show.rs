@@ -61,7 +61,7 @@ async fn health(call: &Call, view: &View, vm: &ContainerVm) -> Option<HealthRepo
         Ok(Some(Piece::Health(report))) => Some(*report),
         Ok(_) => Some(known),
         Err(error) => {
-            tracing::debug!(%error, "a host does not tell what health checks said");
+            tracing::debug!(%error, "cannot get health check results from the host");
             Some(known)
         }
     }

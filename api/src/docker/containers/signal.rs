@@ -92,7 +92,8 @@ pub fn running_on<'a>(
     }
     match &vm.state {
         VmState::Running { host, .. } => {
-            view.fleet.host(*host).ok_or_else(|| DockerError::internal("its host is not known"))
+            view.fleet.host(*host).ok_or_else(|| DockerError::internal("the container's host is \
+                 unknown"))
         }
         VmState::Pending { .. }
         | VmState::Created

@@ -1,4 +1,4 @@
-//! `docker stats`: samples of the guest's own truth.
+//! `docker stats`: resource usage as sampled inside the guest.
 
 use super::following;
 use super::output::ClientGone;

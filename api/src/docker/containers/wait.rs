@@ -1,5 +1,5 @@
-//! `docker wait`: the head at once, for clients start nothing before they have it; the exit code
-//! when it is known.
+//! `docker wait`. The response headers are sent immediately, because clients wait for them before
+//! they start the container. The exit code follows when it is known.
 
 use crate::docker::answer::{self, Answer};
 use crate::docker::call::Call;
@@ -50,7 +50,8 @@ pub async fn wait(call: Call) -> Result<Answer, DockerError> {
             Err(ending) => Err(io::Error::other(ending)),
         };
         if sender.send(piece).await.is_err() {
-            tracing::debug!(container = %id.short(), "a client left before it heard the exit code");
+            tracing::debug!(container = %id.short(), "client disconnected before it received the \
+                 exit code");
         }
     });
     Ok(answer)
@@ -87,7 +88,7 @@ fn told(end: &End) -> Value {
         End::NeverRan => json!({"StatusCode": 0}),
         End::Unseen => json!({
             "StatusCode": 125,
-            "Error": {"Message": "the container ended, but its exit status was not seen"},
+            "Error": {"Message": "the container stopped, but its exit status is unknown"},
         }),
     }
 }

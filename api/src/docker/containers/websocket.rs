@@ -1,6 +1,6 @@
-//! `docker attach` over a websocket, as browsers do: its messages hold the raw stream, without frames of
-//! Docker's own. Both ways end together, for that is how websockets close; one that is cut off is not closed
-//! in order.
+//! `docker attach` over a websocket, as browsers use it. Messages carry the raw stream, without
+//! Docker's frames. Both directions close together. An interrupted stream ends without the closing
+//! handshake.
 
 use super::hijack::cut_off;
 use crate::docker::answer::{self, Answer};
@@ -34,8 +34,8 @@ pub fn accept(headers: &HeaderMap) -> Result<Answer, DockerError> {
     let asked = says(header::UPGRADE, b"websocket") && says(header::SEC_WEBSOCKET_VERSION, VERSION);
     let key = headers.get(header::SEC_WEBSOCKET_KEY).filter(|_| asked).ok_or_else(|| {
         DockerError::bad(
-            "this is for websockets of version 13; attach with POST /containers/{id}/attach \
-             otherwise",
+            "this route requires a websocket of version 13; without one, use POST \
+             /containers/{id}/attach",
         )
     })?;
     let accept = HeaderValue::try_from(derive_accept_key(key.as_bytes()))
@@ -103,6 +103,6 @@ where
             // It has to say that it heard; one that does not is left.
             let _ = tokio::time::timeout(CLOSE_TIMEOUT, hearing).await;
         }
-        Err(error) => tracing::debug!(%error, "a client left its websocket"),
+        Err(error) => tracing::debug!(%error, "websocket client disconnected"),
     }
 }

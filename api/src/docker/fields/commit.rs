@@ -1,11 +1,11 @@
-//! The rows of the body of `POST /commit`: what an image can say of its containers. The rest of a
-//! container's config is of one run, and an image has no place for it.
+//! The rows of the body of `POST /commit`: the container settings that an image can store. The
+//! other settings apply only to one container.
 
 use super::Rule::{Honoured, Never};
 use super::{Default, Field, Rule};
 
 const OF_A_RUN: Rule = Never(
-    "it is of one container and not of an image; give it to docker run instead",
+    "it applies to a container, not to an image; pass it to docker run instead",
     &[Default::Text("false")],
 );
 

@@ -6,18 +6,18 @@ use super::network_connect::LINK_LOCAL;
 use super::{Field, Verdict};
 use serde_json::Value;
 
-const BLOCK_IO: &str = "limits of disk throughput are not there yet; leave the blkio options out";
-const MEMORY_SET: &str = "a container VM has one node of memory, number 0; leave --cpuset-mems out";
-const REALTIME: &str = "real-time scheduling is not there; leave the --cpu-rt options out";
-const WINDOWS: &str = "berth runs Linux containers; leave this option of Windows out";
-const SHARED_KERNEL: &str = "a container VM has a kernel of its own and shares no namespace with \
-     its host or with other container VMs; leave this option out";
-const MOUNTS: &str = "mounts of this type are not there yet; put the data into the image, or into a \
-     volume";
+const BLOCK_IO: &str = "disk throughput limits are not implemented; leave the blkio options out";
+const MEMORY_SET: &str = "a container VM has one memory node, number 0; leave --cpuset-mems out";
+const REALTIME: &str = "real-time scheduling is not available; leave the --cpu-rt options out";
+const WINDOWS: &str = "berth runs Linux containers; leave this Windows option out";
+const SHARED_KERNEL: &str = "a container VM has its own kernel and shares no namespace with its \
+     host or with other container VMs; leave this option out";
+const MOUNTS: &str = "mounts of this type are not implemented; put the data into the image or into \
+     a volume";
 
 /// What a host path in `Binds` or `Mounts` is told.
 const HOST_PATH: &str = "host paths cannot be mounted: a container VM does not share a file system \
-     with its host; make a volume and fill it with docker cp";
+     with its host; create a volume and fill it with docker cp";
 
 pub const CONTAINER_CREATE: &[Field] = &[
     Field("Hostname", Honoured),
@@ -57,8 +57,8 @@ pub const CONTAINER_CREATE: &[Field] = &[
     Field(
         "HostConfig.CgroupParent",
         Never(
-            "a container VM has its own kernel and no place among its host's cgroups; give it limits \
-             of its own with --cpus, --cpu-shares and --memory",
+            "a container VM has its own kernel and cannot be given a parent cgroup on its host; \
+             set its limits with --cpus, --cpu-shares and --memory",
             &[],
         ),
     ),
@@ -91,7 +91,7 @@ pub const CONTAINER_CREATE: &[Field] = &[
     Field("HostConfig.DeviceCgroupRules", Honoured),
     Field(
         "HostConfig.DeviceRequests",
-        NotYet("GPUs and other requested devices are not there; leave --gpus out", &[]),
+        NotYet("GPUs and other device requests are not available; leave --gpus out", &[]),
     ),
     Field("HostConfig.DeviceRequests[].Driver", Within),
     Field("HostConfig.DeviceRequests[].Count", Within),
@@ -100,7 +100,7 @@ pub const CONTAINER_CREATE: &[Field] = &[
     Field("HostConfig.DeviceRequests[].Options", Within),
     Field(
         "HostConfig.KernelMemoryTCP",
-        Never("the kernel ended this limit; use --memory, which counts kernel memory too", &[]),
+        Never("Linux has removed this limit; use --memory, which includes kernel memory", &[]),
     ),
     Field("HostConfig.MemoryReservation", Honoured),
     Field("HostConfig.MemorySwap", Honoured),
@@ -109,7 +109,8 @@ pub const CONTAINER_CREATE: &[Field] = &[
     Field(
         "HostConfig.OomKillDisable",
         Never(
-            "the guest's kernel must end something when memory is gone; give it more with --memory",
+            "the guest kernel must kill a process when memory runs out; raise the limit with \
+             --memory",
             &[],
         ),
     ),
@@ -179,8 +180,8 @@ pub const CONTAINER_CREATE: &[Field] = &[
     Field(
         "HostConfig.Privileged",
         Never(
-            "--privileged would give rights over a host, and a container VM has no host kernel to \
-             have rights over; name the capability that is needed with --cap-add",
+            "--privileged grants access to the host's kernel, which a container VM does not share; \
+             add the capabilities that you need with --cap-add",
             &[],
         ),
     ),
@@ -262,7 +263,7 @@ fn weigh_mounts(value: &Value) -> Result<(), Verdict> {
 fn weigh_network_mode(value: &Value) -> Result<(), Verdict> {
     match value.as_str().unwrap_or_default() {
         "host" => Err(Verdict::Never(
-            "a container VM cannot share its host's network: it has a kernel of its own; use the \
+            "a container VM cannot share its host's network: it has its own kernel; use the \
              default network",
         )),
         mode if mode.starts_with("container:") => Err(Verdict::Never(SHARED_KERNEL)),

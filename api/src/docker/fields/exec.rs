@@ -1,4 +1,4 @@
-//! The rows of the bodies of `docker exec`: all of it can be done in a container VM.
+//! The rows of the bodies of `docker exec`. A container VM supports all of their fields.
 
 use super::Field;
 use super::Rule::Honoured;

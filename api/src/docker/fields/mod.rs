@@ -1,13 +1,12 @@
-//! What becomes of every field and parameter that the Docker API document names: honoured, ignored
-//! as Docker Engine ignores it, or refused by name when set to anything but its default.
+//! The policy for every field and parameter of the Docker API document. Each is honoured, ignored
+//! as Docker Engine ignores it, or refused by name when it is set to a non-default value.
 //!
-//! Promises: nothing that Docker Engine acts on is accepted and ignored. A test walks the request types
-//! of bollard-stubs and fails on a field without a row and on a row without a field; the example
-//! `check_api_document` does the same with the document, for query parameters too. Fields that the
-//! document does not name are dropped, as the engine drops them; names are matched without regard to
-//! case, as the engine matches them.
+//! Guarantees: no field that Docker Engine acts on is silently ignored. A test walks the request
+//! types of bollard-stubs, and fails on a field without a row or a row without a field. The example
+//! `check_api_document` does the same with the document, including query parameters. As in Docker
+//! Engine, unknown fields are dropped and names are case-insensitive.
 //!
-//! Does not: say whether an honoured field's value makes sense; `translate` does.
+//! Does not: validate the values of honoured fields; `translate` does.
 
 mod commit;
 mod container_create;
@@ -71,7 +70,7 @@ pub enum Default {
     Number(i64),
 }
 
-/// Refused by a [`Rule::Weighed`].
+/// A refusal by a [`Rule::Weighed`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
     Never(&'static str),
@@ -170,7 +169,8 @@ pub fn check_container_update(body: Value) -> Result<Value, Refused> {
         if UPDATED.contains(&name.as_str()) {
             kept.insert(name, value);
         } else if FIXED.contains(&name.as_str()) && !is_default(&value, &[Default::Number(-1)]) {
-            let reason = "it can be chosen when a container is created, and not changed afterwards";
+            let reason = "it cannot be changed after the container is created; create a new \
+                 container";
             return Err(Refused::never(&name, reason));
         }
     }

@@ -5,8 +5,8 @@ use super::Rule::{Honoured, Never, Weighed, Within};
 use super::{Field, Verdict};
 use serde_json::Value;
 
-const CONFIGURATION: &str = "networks that are only a configuration are not there; say all of it when the \
-     network is made";
+const CONFIGURATION: &str = "config-only networks are not available; pass all options to docker \
+     network create";
 
 pub const NETWORK_CREATE: &[Field] = &[
     Field("Name", Honoured),
@@ -14,7 +14,7 @@ pub const NETWORK_CREATE: &[Field] = &[
     Field(
         "Scope",
         Never(
-            "networks span all hosts here, in the scope that is called local; leave --scope out",
+            "networks have the scope local and already span all hosts; leave --scope out",
             &[Text("local")],
         ),
     ),
@@ -24,7 +24,7 @@ pub const NETWORK_CREATE: &[Field] = &[
     Field(
         "Ingress",
         Never(
-            "every host serves published ports without a network for them; leave --ingress out",
+            "every host serves published ports without an ingress network; leave --ingress out",
             &[],
         ),
     ),
@@ -34,14 +34,14 @@ pub const NETWORK_CREATE: &[Field] = &[
     Field("IPAM", Honoured),
     Field(
         "IPAM.Driver",
-        Never("the fleet gives addresses itself; leave --ipam-driver out", &[Text("default")]),
+        Never("berth allocates addresses itself; leave --ipam-driver out", &[Text("default")]),
     ),
     Field("IPAM.Config", Honoured),
     Field("IPAM.Config[].Subnet", Honoured),
     Field("IPAM.Config[].IPRange", Honoured),
     Field("IPAM.Config[].Gateway", Honoured),
     Field("IPAM.Config[].AuxiliaryAddresses", Honoured),
-    Field("IPAM.Options", Never("the fleet gives addresses itself; leave --ipam-opt out", &[])),
+    Field("IPAM.Options", Never("berth allocates addresses itself; leave --ipam-opt out", &[])),
     Field("EnableIPv4", Weighed(weigh_ipv4)),
     Field("EnableIPv6", Honoured),
     Field("Options", Honoured),

@@ -1,5 +1,5 @@
-//! The rows of the query parameters of every endpoint that is served, in the order of the
-//! document. Endpoints that are not served need none: they refuse whatever comes.
+//! The rows of the query parameters of every served route, in the order of the API document. Routes
+//! that are not served refuse every request, so they need no rows.
 
 use super::Default::Text;
 use super::Field;
@@ -77,7 +77,7 @@ pub const QUERIES: &[(&str, &[Field])] = &[
             Field(
                 "link",
                 Never(
-                    "a link is a name, which goes with its container; leave --link out",
+                    "a link is a name that is removed with its container; leave --link out",
                     &[Text("0"), Text("false")],
                 ),
             ),

@@ -3,8 +3,8 @@
 use super::Field;
 use super::Rule::{Honoured, Never, Within};
 
-const CLUSTER_VOLUME: &str = "cluster volumes are those of a swarm; leave this out: every host that reaches \
-     a volume's datastore can mount it";
+const CLUSTER_VOLUME: &str = "cluster volumes belong to swarm mode; leave this out: any host that \
+     can access a volume's datastore can mount the volume";
 
 pub const VOLUME_CREATE: &[Field] = &[
     Field("Name", Honoured),

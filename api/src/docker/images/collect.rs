@@ -1,11 +1,12 @@
-//! Bytes of images that no endpoint and no container VM needs any more, deleted by a node of each
-//! datastore. Now and then the leader's replica sees to it, and whichever took the last of an image
-//! away does at once.
+//! Image garbage collection. On each datastore, a node deletes the data of images that no endpoint
+//! and no container VM uses. The leader starts a collection periodically. A replica that removes
+//! the last reference to an image starts one immediately.
 //!
-//! Promises: what is needed is read from a fleet that holds everything acknowledged before; while a
-//! restored cell waits for its hosts, nothing is deleted. The node keeps what is not needed for a time
-//! of grace, and says in its log and metrics what it deleted. Where an image did not fit, it has marked
-//! that as much room is wanted as can be made. A datastore that hangs keeps no other waiting.
+//! Guarantees: the set of used images comes from a linearizable read. Nothing is deleted during a
+//! roll call. A hanging datastore does not delay the others.
+//!
+//! The node keeps unused images for a grace period, and reports deletions in its log and metrics.
+//! After an image did not fit on a datastore, the node frees as much space as it can.
 
 use crate::docker::Docker;
 use crate::listener::stopped;
@@ -81,7 +82,7 @@ pub async fn make_room(docker: &Docker, datastore: DatastoreId) {
     let reading = match docker.scheduler.read(Consistency::Linearizable).await {
         Ok(reading) => reading,
         Err(error) => {
-            tracing::debug!(%error, "unneeded images wait for a leader");
+            tracing::debug!(%error, "image garbage collection is waiting for a leader");
             return;
         }
     };
@@ -95,7 +96,7 @@ pub async fn make_room(docker: &Docker, datastore: DatastoreId) {
     let request = StreamRequest::CollectImages { datastore: datastore.id, needed };
     if let Err(error) = ask(docker, host, request, datastore.id).await {
         let datastore = &datastore.name;
-        tracing::warn!(%error, datastore, "unneeded images could not be deleted");
+        tracing::warn!(%error, datastore, "cannot delete unused images");
     }
 }
 
@@ -110,7 +111,7 @@ async fn ask(
         if let Piece::Collected { images, bytes } = piece
             && images > 0
         {
-            tracing::info!(%datastore, images, %bytes, "images that nobody needed were deleted");
+            tracing::info!(%datastore, images, %bytes, "deleted unused images");
         }
     }
     Ok(())

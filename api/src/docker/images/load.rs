@@ -1,4 +1,4 @@
-//! `docker load`: an archive to a node that reaches the image store.
+//! `docker load`: streams an archive to a node that can access the image store.
 
 use super::story::{self, Lines, Story};
 use super::{Committer, collect, host_on, image_store, written};
@@ -41,7 +41,7 @@ async fn open(call: &Call) -> Result<(NodeStream, Committer, DatastoreId), Docke
 async fn feed(mut sender: StreamSender, mut body: Upload) -> Result<StreamSender, StreamError> {
     while let Some(frame) = body.frame().await {
         let frame = frame.map_err(|error| {
-            StreamError::Failed(format!("the archive was cut short on its way: {error}"))
+            StreamError::Failed(format!("the upload of the archive was interrupted: {error}"))
         })?;
         if let Ok(data) = frame.into_data() {
             sender.data(&data).await?;
@@ -115,7 +115,7 @@ impl Load {
                 }
                 Some(_) => {}
                 None if self.recorded == 0 => {
-                    return Err(DockerError::bad("the archive holds no image"));
+                    return Err(DockerError::bad("the archive contains no image"));
                 }
                 None => return Ok(Lines::last(Vec::new())),
             }

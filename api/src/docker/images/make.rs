@@ -1,5 +1,5 @@
-//! `docker import` and `docker commit`: images that are made here, of one more layer. A node that has
-//! the layers below takes the new one in; it comes from the client, or from the guest of a container VM.
+//! `docker import` and `docker commit`: create an image by adding one layer. A node that has the
+//! lower layers receives the new layer from the client, or from the guest of a container VM.
 
 use super::{Committer, collect, datastore_of, host_on, image_store, made, written};
 use crate::clock;
@@ -32,8 +32,8 @@ pub async fn import(mut call: Call) -> Result<Answer, DockerError> {
     let source = call.query.text("fromSrc");
     if source != "-" {
         return Err(DockerError::not_yet(format!(
-            "importing from the address {source:?} is not supported: fetch it yourself and send it: \
-             curl URL | docker import - NAME"
+            "importing from the URL {source:?} is not supported; download it and pipe it in: curl \
+             URL | docker import - NAME"
         )));
     }
     platform::check_incoming(call.query.all("platform"))?;
@@ -138,7 +138,8 @@ fn name(repo: &str, tag: &str) -> Result<Vec<String>, DockerError> {
     match reference::parse(&whole)? {
         Reference::Tag(reference) => Ok(vec![reference]),
         Reference::Digest(_) | Reference::Id(_) => {
-            Err(DockerError::bad(format!("invalid reference format: {whole:?} is no name for it")))
+            Err(DockerError::bad(format!("invalid reference format: {whole:?} is a digest or an \
+                 id; use NAME[:TAG]")))
         }
     }
 }
@@ -171,7 +172,8 @@ async fn make(
                 Ok(Some(Piece::Loaded(loaded))) => made = Some(*loaded),
                 Ok(Some(_)) => {}
                 Ok(None) => {
-                    return made.ok_or_else(|| DockerError::internal("the node made no image"));
+                    return made.ok_or_else(|| DockerError::internal("the node did not create an \
+                         image"));
                 }
                 Err(StreamError::Failed(text)) => {
                     collect::heed(&committer.docker, &text);

@@ -1,12 +1,13 @@
-//! Images: what an endpoint sees of them, and how they come, go and change.
+//! Handlers of the image routes: list, inspect, create, tag and remove.
 //!
 //! ```text
 //!  list, inspect, history ◄── the fleet's records ◄── record ◄── load, pull, make: a node did the work
-//!  tag, remove, prune ──────► commands                └─ `story`: lines to the client meanwhile
-//!  collect: what no endpoint needs any more is deleted by a node
+//!  tag, remove, prune ──────► commands                └─ `story`: progress lines to the client
+//!  collect: a node deletes the images that no endpoint uses
 //! ```
-//! Promises: an endpoint sees its own images alone, though their bytes are shared; nothing is recorded
-//! before a node has said that it is whole.
+//!
+//! Guarantees: an endpoint sees only its own images, although their data is shared. An image is
+//! recorded only after a node has reported it complete.
 
 pub mod collect;
 pub mod load;
@@ -114,7 +115,8 @@ fn host_on<'a>(
 ) -> Result<&'a Host, DockerError> {
     let reaches = |host: &Host| datastores.iter().all(|id| host.facts.datastores.contains_key(id));
     host_that(fleet, purpose, reaches).ok_or_else(|| {
-        DockerError::unavailable("no connected host reaches the image store; is a node running?")
+        DockerError::unavailable("no connected host can access the image store; check that a node \
+             is running")
     })
 }
 
@@ -145,7 +147,8 @@ fn image_store(view: &View) -> Result<DatastoreId, DockerError> {
     };
     let most = || fleet.datastores().max_by_key(|d| (reach(d.id), std::cmp::Reverse(d.id)));
     store.or_else(|| most().map(|datastore| datastore.id)).ok_or_else(|| {
-        DockerError::unavailable("no host has connected a datastore yet, so images have no place")
+        DockerError::unavailable("no host has connected a datastore yet, so images cannot be \
+             stored")
     })
 }
 
@@ -155,7 +158,7 @@ fn datastore_of(fleet: &Fleet, image: &berth_model::Image) -> Result<DatastoreId
         fleet.hosts().any(|host| is_connected(host) && host.facts.datastores.contains_key(*id))
     };
     image.datastores.iter().find(reached).copied().ok_or_else(|| {
-        DockerError::unavailable(format!("no connected host reaches image {}", image.id.short()))
+        DockerError::unavailable(format!("no connected host can access image {}", image.id.short()))
     })
 }
 

@@ -146,7 +146,7 @@ impl Pull {
         let Some((host, order)) = self.again.take() else {
             return Err(StreamError::Failed(reason).into());
         };
-        tracing::info!(reason, "room is made for an image that is pulled");
+        tracing::info!(reason, "freeing datastore space for an image pull");
         let docker = &self.committer.docker;
         collect::make_room(docker, self.datastore).await;
         let request = StreamRequest::PullImages(Box::new(order));

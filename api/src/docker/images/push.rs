@@ -98,6 +98,7 @@ struct Push {
     current: Option<Current>,
 }
 
+/// The push of one tag that is in progress.
 struct Current {
     receiver: StreamReceiver,
     /// Dropped, the node takes the client for gone.

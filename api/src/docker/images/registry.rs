@@ -1,4 +1,5 @@
-//! `docker login` and `search`, what a registry has under a name, and who may use which registry.
+//! `docker login`, `docker search`, manifest lookups, and the check of which registries an endpoint
+//! may use.
 
 use super::{host_on, image_store};
 use crate::docker::answer::{self, Answer};
@@ -73,7 +74,7 @@ pub fn credentials(call: &Call) -> Result<Credentials, DockerError> {
 
 /// Both alphabets of base64, padded or not, are about.
 fn read(header: &[u8]) -> Result<AuthConfig, DockerError> {
-    let wrong = || DockerError::bad("invalid X-Registry-Auth header: not JSON in base64");
+    let wrong = || DockerError::bad("invalid X-Registry-Auth header: not base64-encoded JSON");
     let config =
         GeneralPurposeConfig::new().with_decode_padding_mode(DecodePaddingMode::Indifferent);
     let decode = |alphabet| GeneralPurpose::new(alphabet, config).decode(header);
@@ -92,7 +93,7 @@ pub fn check_allowed(allowed: &[String], registry: &str) -> Result<(), DockerErr
     Err(DockerError::new(
         StatusCode::FORBIDDEN,
         format!(
-            "registry {registry} is not allowed on this endpoint; allowed are {}",
+            "registry {registry} is not allowed on this endpoint; allowed registries: {}",
             allowed.join(", ")
         ),
     ))
@@ -101,7 +102,7 @@ pub fn check_allowed(allowed: &[String], registry: &str) -> Result<(), DockerErr
 pub async fn login(mut call: Call) -> Result<Answer, DockerError> {
     let body = call.body(BODY_MAX).await?;
     let auth = AuthConfig::read(&body)
-        .ok_or_else(|| DockerError::bad("the request's body is no authentication in JSON"))?;
+        .ok_or_else(|| DockerError::bad("the request body is not a JSON authentication object"))?;
     let registry = server(&auth.server_address);
     check_allowed(&call.docker.registries, &registry)?;
     let (path, name, credentials) = (String::new(), String::new(), auth.credentials());
@@ -131,7 +132,7 @@ pub async fn distribution(call: &Call) -> Result<Answer, DockerError> {
     let (wanted, credentials) = (Some(wanted), credentials(call)?);
     let request = StreamRequest::AskRegistry { repository, wanted, credentials };
     let Some(Piece::Distribution(found)) = ask(call, &registry, request).await? else {
-        return Err(DockerError::internal("the node found nothing"));
+        return Err(DockerError::internal("the node returned no result from the registry"));
     };
     let platforms = found.platforms.iter().map(|platform| {
         let mut shown = json!({"architecture": platform.architecture, "os": platform.os});
@@ -161,7 +162,7 @@ pub async fn search(call: &Call) -> Result<Answer, DockerError> {
     let order = SearchOrder { registry: registry.clone(), term, limit, credentials };
     let request = StreamRequest::SearchRegistry(order);
     let Some(Piece::Found(found)) = ask(call, &registry, request).await? else {
-        return Err(DockerError::internal("the node did not say what it found"));
+        return Err(DockerError::internal("the node returned no search results"));
     };
     Ok(answer::json(StatusCode::OK, &wishes.show(&found)))
 }
@@ -259,7 +260,7 @@ mod parsers {
     #[test]
     fn bodies_of_login() {
         Fuzz::new([LOGIN.as_bytes().to_vec()]).with_words(&WORDS).run(|input| {
-            let auth = AuthConfig::read(input).ok_or("no authentication")?;
+            let auth = AuthConfig::read(input).ok_or("not a JSON authentication")?;
             let registry = server(&auth.server_address);
             assert!(!registry.is_empty() && !registry.contains('/'), "{registry:?}");
             Ok::<_, &str>(())

@@ -1,4 +1,4 @@
-//! `docker tag`, `docker rmi` and `docker image prune`: what images are called, and which go.
+//! `docker tag`, `docker rmi` and `docker image prune`.
 
 use super::{Committer, written};
 use crate::clock;

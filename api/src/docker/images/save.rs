@@ -1,5 +1,5 @@
-//! `docker save`: one archive of any number of images, from a node that reaches them all. If none does,
-//! they are copied to where one can.
+//! `docker save`: one archive of any number of images, from a node that can access all of them. If
+//! no node can, the images are first copied to one datastore.
 
 use super::{Committer, datastore_of, host_that, written};
 use crate::docker::answer::Answer;
@@ -18,7 +18,7 @@ use std::collections::{BTreeMap, BTreeSet};
 pub async fn many(call: Call) -> Result<Answer, DockerError> {
     let names: Vec<String> = call.query.all("names").to_vec();
     if names.is_empty() {
-        return Err(DockerError::bad("names: name at least one image"));
+        return Err(DockerError::bad("names: specify at least one image"));
     }
     save(&call, &names).await
 }
@@ -55,7 +55,7 @@ async fn save(call: &Call, names: &[String]) -> Result<Answer, DockerError> {
             let found = found.map(|(host, datastores)| (host.clone(), datastores));
             found.ok_or_else(|| {
                 DockerError::unavailable(
-                    "no connected host reaches all of these images; save them one by one",
+                    "no connected host can access all of these images; save them one by one",
                 )
             })?
         }

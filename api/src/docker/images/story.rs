@@ -1,7 +1,7 @@
-//! Long work that its client is told of line by line.
+//! Streams the progress of a long operation to its client, line by line.
 //!
-//! Promises: trouble before the first line is the answer's status, after it a line of its own; a client
-//! that leaves ends the work.
+//! Guarantees: an error before the first line becomes the HTTP status, and a later error becomes a
+//! line. The operation is cancelled when the client disconnects.
 
 use crate::docker::answer::{self, Answer, BodySender};
 use crate::docker::error::DockerError;
@@ -9,7 +9,7 @@ use crate::docker::translate::transfer;
 use bytes::Bytes;
 use serde_json::Value;
 
-/// Lines to tell, and whether more will come.
+/// Progress lines to send, and whether more will follow.
 pub struct Lines {
     pub lines: Vec<Value>,
     pub more: bool,
@@ -25,6 +25,7 @@ impl Lines {
     }
 }
 
+/// A long operation that produces progress lines.
 pub trait Story: Send + 'static {
     /// The next lines for the client.
     fn next(&mut self) -> impl Future<Output = Result<Lines, DockerError>> + Send;

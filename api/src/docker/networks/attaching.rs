@@ -1,11 +1,12 @@
-//! On which networks a container is that is made: those that its client names, else `bridge`.
+//! Chooses the networks of a new container: those that the client names, or `bridge` by default.
 //!
 //! ```text
-//!  nic::wishes, ports::read ─► is each network there? ─► NICs without addresses ─► CreateContainer draws them
+//!  nic::wishes, ports::read ─► is each network there? ─► NICs without addresses ─► CreateContainer allocates them
 //!                                     └─ only `bridge` is not ─► CreateNetwork ──┘
 //! ```
-//! Promises: while some host does not know networks, a container has what it had before there were any, and
-//! whatever else is asked for is refused.
+//!
+//! Guarantees: while any host runs a release without networks, a container gets the egress-only
+//! network of that release, and all other network options are refused.
 
 use super::OLDER;
 use crate::docker::call::{Call, View};
@@ -36,8 +37,8 @@ pub fn plan(
     if wishes.len() > 1 && version.is_before(44) {
         let names: Vec<&str> = wishes.iter().map(|(name, _)| name.as_str()).collect();
         return Err(DockerError::bad(format!(
-            "Container cannot be connected to network endpoints: {}; connect it to the others once it is \
-             made",
+            "Container cannot be connected to network endpoints: {}; create it with one network, \
+             then connect it to the others",
             names.join(", ")
         )));
     }
@@ -67,7 +68,7 @@ pub fn warning(view: &View, network: &NetworkMode) -> Option<String> {
     let is_internal =
         |nic: &Nic| view.fleet.network(nic.network).is_some_and(|network| network.internal);
     own.nics.iter().all(is_internal).then(|| {
-        "published ports are served once the container is on a network that is not internal"
+        "published ports are served only once the container is on a network that is not internal"
             .to_owned()
     })
 }
@@ -80,13 +81,13 @@ fn before_networks(
         |(name, wish): &(String, NicWish)| name == DEFAULT_NETWORK && *wish == NicWish::default();
     if !wishes.iter().all(is_default) {
         return Err(DockerError::not_yet(format!(
-            "networks other than `bridge` and `none` are not there yet; leave the options of networks \
-             out; {OLDER}"
+            "networks other than `bridge` and `none` are not available yet; leave the network \
+             options out; {OLDER}"
         )));
     }
     if !ports.is_empty() {
         return Err(DockerError::not_yet(format!(
-            "ports cannot be published yet: -p and -P come with networks; leave them out; {OLDER}"
+            "ports cannot be published yet: -p and -P need network support; leave them out; {OLDER}"
         )));
     }
     Ok(NetworkMode::Egress)
@@ -120,7 +121,8 @@ pub fn nic(view: &View, name: &str, wish: NicWish) -> Result<Nic, DockerError> {
     let has_server = |network: &Network| network.outer.as_ref().is_some_and(|outer| outer.dhcp);
     if address.is_some() && network.kept.is_some_and(has_server) {
         return Err(DockerError::bad(format!(
-            "addresses on network {} are given by a server there; name a MAC address for which it keeps one",
+            "addresses on network {} are assigned by a DHCP server; for a fixed address, specify a \
+             MAC address that the server has a reservation for",
             network.name
         )));
     }

@@ -1,7 +1,8 @@
 //! `docker network connect` and `disconnect`.
 //!
-//! Promises: of a container that runs, the answer comes once its guest has the networks that it is to
-//! have. One that no server of the building gives an address is not connected.
+//! Guarantees: for a running container, the response is sent after its guest has applied the
+//! change. If the DHCP server of an external network assigns no address, the container is not
+//! connected.
 
 use super::{BODY_MAX, attaching, expect_known};
 use crate::docker::answer::{self, Answer};
@@ -44,7 +45,7 @@ pub async fn connect(mut call: Call) -> Result<Answer, DockerError> {
         }
         NetworkMode::Egress => {
             return Err(DockerError::conflict(format!(
-                "container {} was made before this cell had networks; make it again",
+                "container {} was created before this cell supported networks; create it again",
                 vm.name
             )));
         }
@@ -64,7 +65,8 @@ pub async fn connect(mut call: Call) -> Result<Answer, DockerError> {
         Ok(_) => {}
         Err(SubmitError::Rejected(Rejection::HostRefuses { .. })) => {
             return Err(DockerError::conflict(format!(
-                "the host of container {} does not reach network {}; stop it, connect it, and start it again",
+                "the host of container {} has no access to network {}; stop the container, connect \
+                 it, and start it again",
                 vm.name, network.name
             )));
         }
@@ -85,8 +87,9 @@ async fn take_back(
 ) -> DockerError {
     let command = CommandBody::DisconnectContainer { id: vm.id, network: network.id };
     let end = match call.submit(view.endpoint, command).await {
-        Ok(_) => "it was not connected".to_owned(),
-        Err(error) => format!("it is connected without one, and cannot be disconnected: {error}"),
+        Ok(_) => "the container was not connected".to_owned(),
+        Err(error) => format!("the container is connected without an address, and disconnecting it \
+             failed: {error}"),
     };
     DockerError::internal(format!(
         "no DHCP server on network {} gave container {} an address in time; {end}",
@@ -138,7 +141,7 @@ async fn read(
     let body: Map<String, Value> = serde_json::from_slice(&body)
         .map_err(|error| DockerError::bad(format!("invalid JSON: {error}")))?;
     serde_json::from_value(check(Value::Object(body))?)
-        .map_err(|error| DockerError::bad(format!("invalid connection: {error}")))
+        .map_err(|error| DockerError::bad(format!("invalid request body: {error}")))
 }
 
 /// Waits until the guest of one that runs has the networks that the fleet gives it. Says on which a

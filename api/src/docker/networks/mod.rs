@@ -1,11 +1,13 @@
-//! Networks: what an endpoint sees of them, and who is on them.
+//! Handlers of the network routes: an endpoint's networks and their attached containers.
 //!
 //! ```text
 //!  create ──► CreateNetwork         delete, prune ──► RemoveNetwork
-//!  attaching: of a container that is made ──► its NICs, and `bridge` with the first one
+//!  attaching: for a new container ──► its NICs, and `bridge` with the first one
 //!  connect, disconnect ──► the fleet ──► AwaitNics: until the guest has them
 //! ```
-//! Promises: a host is only ever waited for, never told: it hears of networks from the fleet.
+//!
+//! Guarantees: these handlers only wait for hosts and never configure them. Hosts get their
+//! networks from the fleet.
 
 pub(super) mod attaching;
 pub(super) mod connect;
@@ -27,6 +29,6 @@ fn expect_known(view: &View) -> Result<(), DockerError> {
         return Ok(());
     }
     Err(DockerError::not_yet(format!(
-        "networks of one's own are not supported yet; there are bridge and none; {OLDER}"
+        "user-defined networks are not supported yet; use bridge or none; {OLDER}"
     )))
 }

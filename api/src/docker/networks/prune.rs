@@ -1,6 +1,6 @@
 //! `docker network rm` and `docker network prune`.
 //!
-//! Promises: container networks stay, for operators made them.
+//! Guarantees: container networks are never removed here, because operators manage them.
 
 use super::expect_known;
 use crate::clock;
@@ -34,7 +34,7 @@ pub async fn delete(call: &Call) -> Result<Answer, DockerError> {
     }
     if kept.is_some_and(|network| network.outer.is_some()) {
         return Err(DockerError::forbidden(format!(
-            "{name} is a network of the building; whoever operates the hosts removes it: berth network delete"
+            "{name} is a container network; an operator can remove it with berth network delete"
         )));
     }
     match call.submit(view.endpoint, CommandBody::RemoveNetwork { id }).await {

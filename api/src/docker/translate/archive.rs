@@ -1,4 +1,4 @@
-//! `docker cp`: what a path is, as the header of its answer says it.
+//! `docker cp`: the description of a path in the response header.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;

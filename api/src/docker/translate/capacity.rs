@@ -8,8 +8,8 @@ use berth_model::{Bytes, notation};
 pub fn read(what: &str, text: &str) -> Result<Bytes, Invalid> {
     notation::size(text, Bytes::mib(1)).filter(|size| (SIZE_MIN..=SIZE_MAX).contains(size)).ok_or_else(|| {
         Invalid::bad(format!(
-            "invalid {what} \"{text}\": give megabytes as a plain number, or a size with B, KB, MB, \
-             GB or TB, from 16MB to 16TB"
+            "invalid {what} \"{text}\": specify megabytes as a plain number, or a size with B, KB, \
+             MB, GB or TB, from 16MB to 16TB"
         ))
     })
 }
@@ -39,7 +39,7 @@ mod tests {
         for text in ["", "15", "17TB", "1,5GB", "-1", "ten", "10XB", "99999999999999999999"] {
             let refused = read("Capacity", text).unwrap_err().to_string();
             assert!(
-                refused.starts_with(&format!("invalid Capacity \"{text}\": give")),
+                refused.starts_with(&format!("invalid Capacity \"{text}\": specify")),
                 "{refused}"
             );
         }

@@ -1,5 +1,5 @@
-//! `--change` of `docker commit` and `docker import`: instructions of a Dockerfile that need no build,
-//! applied to an image's config. `expansion` takes their words apart.
+//! `--change` of `docker commit` and `docker import`: applies Dockerfile instructions that need no
+//! build to an image's config. `expansion` splits their arguments.
 
 use super::expansion::{expand, pairs, words};
 use super::{Invalid, time};
@@ -116,7 +116,8 @@ fn apply_one(
         }
         _ => {
             let word = word.to_ascii_lowercase();
-            return Err(Invalid::bad(format!("{word} is not a valid change command; {KNOWN} are")));
+            return Err(Invalid::bad(format!("{word} is not a valid change command; valid commands: \
+                 {KNOWN}")));
         }
     }
     Ok(())
@@ -128,7 +129,7 @@ fn ports(text: &str) -> Result<impl Iterator<Item = String>, Invalid> {
     let (range, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
     let protocol = protocol.to_ascii_lowercase();
     if !["tcp", "udp", "sctp"].contains(&protocol.as_str()) {
-        return Err(Invalid::bad(format!("invalid proto: {text}; tcp, udp and sctp are known")));
+        return Err(Invalid::bad(format!("invalid proto: {text}; use tcp, udp or sctp")));
     }
     let (first, last) = range.split_once('-').unwrap_or((range, range));
     let [first, last] = [first, last].map(|port| port.parse::<u16>().map_err(|_| wrong()));
@@ -152,7 +153,7 @@ fn health_check(text: &str) -> Result<Value, Invalid> {
             "start-period" => ("StartPeriod", duration(flag, value)?),
             "start-interval" => ("StartInterval", duration(flag, value)?),
             "retries" => {
-                let wrong = |_| Invalid::bad(format!("HEALTHCHECK --{flag}: give a number"));
+                let wrong = |_| Invalid::bad(format!("HEALTHCHECK --{flag}: expected a number"));
                 ("Retries", value.parse::<u32>().map_err(wrong)?.into())
             }
             _ => return Err(Invalid::bad(format!("HEALTHCHECK has no flag --{name}"))),
@@ -183,7 +184,7 @@ fn duration(flag: &str, text: &str) -> Result<u64, Invalid> {
     match time::duration_ns(text).filter(|span| i64::try_from(*span).is_ok()) {
         Some(span) if span == 0 || span >= HEALTH_MIN => Ok(span),
         Some(_) => Err(Invalid::bad(format!("HEALTHCHECK --{flag}: cannot be less than 1ms"))),
-        None => Err(Invalid::bad(format!("HEALTHCHECK --{flag}: give a duration like 30s"))),
+        None => Err(Invalid::bad(format!("HEALTHCHECK --{flag}: expected a duration such as 30s"))),
     }
 }
 
@@ -303,6 +304,6 @@ mod tests {
         assert!(check(json!({}), &["EXPOSE http"]).contains("invalid containerPort"));
         assert!(check(json!({}), &["EXPOSE 9-8"]).contains("invalid containerPort"));
         assert!(check(json!({}), &["EXPOSE 80/http"]).contains("invalid proto"));
-        assert!(check(json!({}), &["LABEL a=\"b"]).contains("not closed"));
+        assert!(check(json!({}), &["LABEL a=\"b"]).contains("unterminated quote"));
     }
 }

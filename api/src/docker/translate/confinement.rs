@@ -1,5 +1,5 @@
-//! What a create request asks of the container VM's own kernel: `--cap-add`, `--ulimit`, `--sysctl`,
-//! `--security-opt` and their kin.
+//! The options of a create request that configure the guest kernel, such as `--cap-add`,
+//! `--ulimit`, `--sysctl` and `--security-opt`.
 
 use super::Invalid;
 use super::request::HostConfig;
@@ -96,8 +96,8 @@ fn security(options: &[String]) -> Result<bool, Invalid> {
             ("seccomp" | "apparmor", "unconfined") | ("label", "disable") => {}
             ("seccomp" | "apparmor" | "label", _) => {
                 return Err(Invalid::bad(format!(
-                    "HostConfig.SecurityOpt {name} is refused: the kernel of a container VM is its \
-                     own and has no {name} profiles; drop capabilities with --cap-drop instead"
+                    "HostConfig.SecurityOpt {name} is refused: a container VM has its own kernel, \
+                     which has no {name} profiles; drop capabilities with --cap-drop instead"
                 )));
             }
             _ => return Err(Invalid::bad(format!("invalid --security-opt 2: {option:?}"))),
@@ -145,7 +145,7 @@ fn sysctls(host: &HostConfig) -> Result<BTreeMap<String, String>, Invalid> {
         };
         if !name.split('.').all(part) || !name.contains('.') || value.contains('\0') {
             return Err(Invalid::bad(format!(
-                "sysctl {name:?} is no name of a setting; write it as net.core.somaxconn"
+                "sysctl {name:?} is not a valid name; use the form net.core.somaxconn"
             )));
         }
     }
@@ -178,7 +178,7 @@ pub fn highest_cpu(list: &str) -> Result<Option<u64>, Invalid> {
 fn words(name: &str, words: Vec<String>) -> Result<Vec<String>, Invalid> {
     let broken = words.iter().find(|word| word.contains(|c: char| c.is_control()));
     match broken {
-        Some(word) => Err(Invalid::bad(format!("{name}: {word:?} has characters of control"))),
+        Some(word) => Err(Invalid::bad(format!("{name}: {word:?} contains control characters"))),
         None => Ok(words),
     }
 }

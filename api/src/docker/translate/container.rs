@@ -1,7 +1,7 @@
-//! A container VM as `docker inspect` shows it, and the words for its state.
+//! Renders a container VM and its state for `docker inspect`.
 //!
-//! What the client asked for is shown from its own request; what was decided (limits, image,
-//! command line) from the spec.
+//! Requested settings come from the client's stored request. Resolved settings (limits, image,
+//! command line) come from the spec.
 
 use super::health::{self, HealthWish};
 use super::request::CreateRequest;
@@ -22,7 +22,7 @@ use std::collections::{BTreeMap, BTreeSet};
 /// What stores a container VM's disks, where Docker names its storage driver.
 pub const DRIVER: &str = "berth";
 
-/// What else of the fleet is shown beside a container VM.
+/// The related objects of the fleet that inspect shows with a container VM.
 #[derive(Clone, Debug, Default)]
 pub struct Surroundings<'a> {
     pub host: Option<&'a Host>,

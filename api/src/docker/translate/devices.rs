@@ -44,7 +44,7 @@ pub fn read(host: &HostConfig) -> Result<Vec<Device>, Invalid> {
     });
     let devices: Vec<Device> = mapped.chain(rules).collect::<Result<_, _>>()?;
     if devices.len() > DEVICES_MAX {
-        let text = format!("a container has at most {DEVICES_MAX} devices and device rules");
+        let text = format!("a container can have at most {DEVICES_MAX} devices and device rules");
         return Err(Invalid::bad(text));
     }
     Ok(devices)
@@ -55,7 +55,7 @@ fn mapped(mapping: &DeviceMapping) -> Result<Device, Invalid> {
     let (kind, major, minor) = find(&clean(source)).ok_or_else(|| {
         let known: Vec<&str> = GUEST_DEVICES.iter().map(|(path, ..)| *path).collect();
         Invalid::bad(format!(
-            "HostConfig.Devices: {source:?} is refused: a container VM cannot have devices of its \
+            "HostConfig.Devices: {source:?} is refused: a container VM cannot use devices of its \
              host; its own kernel has {} and /dev/loop0 to /dev/loop255",
             known.join(", ")
         ))

@@ -1,4 +1,4 @@
-//! What happened, in the words of `docker events`.
+//! Renders events for `docker events`.
 
 use super::filter::Filters;
 use super::{network, nic, volume};

@@ -1,4 +1,4 @@
-//! `docker exec`: the client's words merged with what its container has, and an exec shown as Docker
+//! `docker exec`: merges the request with the container's settings, and renders an exec as Docker
 //! does.
 
 use super::Invalid;
@@ -56,7 +56,7 @@ pub fn spec(create: ExecCreate, vm: &ContainerVm) -> Result<ExecSpec, Invalid> {
         return Err(Invalid::bad(format!("invalid environment variable: {entry}")));
     }
     if arguments.iter().chain(&variables).any(|text| text.contains('\0')) {
-        return Err(Invalid::bad("an argument or variable holds a zero byte"));
+        return Err(Invalid::bad("an argument or environment variable contains a zero byte"));
     }
     let given = |text: Option<String>| text.filter(|text| !text.is_empty());
     let privileged = create.privileged.unwrap_or(false);

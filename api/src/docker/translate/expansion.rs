@@ -1,6 +1,7 @@
-//! Words of a Dockerfile: taken apart at spaces, quotes and backslashes taken off, variables put in.
+//! Dockerfile word expansion: splits at spaces, removes quotes and backslashes, and substitutes
+//! variables.
 //!
-//! Promises: what a text stands for is bounded, however often it names a long variable.
+//! Guarantees: the expanded size is bounded, however often a text refers to a long variable.
 
 use super::Invalid;
 use serde_json::Value;
@@ -78,11 +79,12 @@ fn expand_within(word: &str, environment: &[Value], depth: usize) -> Result<Stri
             (_, c) => expanded.push(c),
         }
         if expanded.len() > WORD_MAX {
-            return Err(Invalid::bad(format!("{}: it is longer than 128 KiB", short(word))));
+            return Err(Invalid::bad(format!("{}: the expanded text is longer than 128 \
+                 KiB", short(word))));
         }
     }
     if quote.is_some() {
-        return Err(Invalid::bad(format!("{}: a quote is not closed", short(word))));
+        return Err(Invalid::bad(format!("{}: unterminated quote", short(word))));
     }
     Ok(expanded)
 }

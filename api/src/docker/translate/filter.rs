@@ -23,7 +23,7 @@ impl Filters {
         for (name, values) in names {
             if !known.contains(&name.as_str()) {
                 return Err(Invalid::bad(format!(
-                    "invalid filter '{name}': only {} can be filtered by here",
+                    "invalid filter '{name}': supported filters: {}",
                     known.join(", ")
                 )));
             }
@@ -80,7 +80,7 @@ impl Filters {
                 "false" | "0" => Ok(Some(false)),
                 other => Err(Invalid::bad(format!("invalid filter '{name}={other}'"))),
             },
-            [..] => Err(Invalid::bad(format!("invalid filter '{name}': give one value"))),
+            [..] => Err(Invalid::bad(format!("invalid filter '{name}': specify one value"))),
         }
     }
 

@@ -1,11 +1,12 @@
-//! Health checks: the client's over the image's, and how a container's health is shown.
+//! Health checks: merges the client's settings over the image's, and renders a container's health.
 
 use super::{Invalid, time};
 use berth_model::health::{HealthCheck, HealthReport};
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Value, json};
 
-/// As bodies and images have it; times in nanoseconds, 0 where nothing is said.
+/// A health check as request bodies and images specify it. Times are in nanoseconds, and 0 means
+/// unset.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct HealthWish {
@@ -68,7 +69,7 @@ impl HealthWish {
             _ => return Ok(None),
         };
         if command.is_empty() || command.iter().any(|word| word.contains('\0')) {
-            return Err(Invalid::bad("Healthcheck: the command is empty or holds a zero byte"));
+            return Err(Invalid::bad("Healthcheck: the command is empty or contains a zero byte"));
         }
         let duration = |name: &str, ns: i64, default: u64| match ns {
             0 => Ok(default),

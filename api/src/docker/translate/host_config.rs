@@ -1,4 +1,5 @@
-//! `HostConfig` of inspect: what was decided from the spec, what was only asked for as it was asked.
+//! `HostConfig` of `docker inspect`. Resolved settings come from the spec, and the others are
+//! echoed from the request.
 
 use super::container::Surroundings;
 use super::nic;

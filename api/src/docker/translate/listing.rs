@@ -141,7 +141,7 @@ pub fn name_pattern(wanted: &str) -> Result<Regex, Invalid> {
 fn expect_ports(wanted: &str) -> Result<(), Invalid> {
     match ports::range(wanted) {
         Some(_) => Ok(()),
-        None => Err(Invalid::bad(format!("invalid filter: {wanted:?} is no port"))),
+        None => Err(Invalid::bad(format!("invalid filter: {wanted:?} is not a port"))),
     }
 }
 

@@ -64,8 +64,8 @@ pub fn read(wish: &LogWish, id: ContainerId) -> Result<LogDriver, Invalid> {
         None | Some("" | "blocking") => {}
         Some(mode) => {
             return Err(Invalid::bad(format!(
-                "log opt mode={mode} is refused: output is kept in a file that no reader holds up; \
-                 leave it out"
+                "log opt mode={mode} is refused: output is written to a file, so a slow reader \
+                 never blocks it; leave it out"
             )));
         }
     }
@@ -75,7 +75,7 @@ pub fn read(wish: &LogWish, id: ContainerId) -> Result<LogDriver, Invalid> {
         "syslog" => LogDriver::Syslog(Box::new(syslog(&mut options, id)?)),
         other if OTHERS.contains(&other) => {
             return Err(Invalid::NotYet(format!(
-                "log driver {other} is not supported yet; there are json-file, syslog and none"
+                "log driver {other} is not supported yet; use json-file, syslog or none"
             )));
         }
         other => {
@@ -86,7 +86,8 @@ pub fn read(wish: &LogWish, id: ContainerId) -> Result<LogDriver, Invalid> {
     match options.keys().next() {
         None => Ok(driver),
         Some(known) if NOT_KEPT.contains(&known.as_str()) => Err(Invalid::NotYet(format!(
-            "log opt {known} is not supported yet: output is kept plain and as it came; leave it out"
+            "log opt {known} is not supported yet: output is stored uncompressed and without extra \
+             attributes; leave it out"
         ))),
         Some(unknown) => {
             let kind = if kind.is_empty() { "json-file" } else { kind };

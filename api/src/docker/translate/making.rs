@@ -1,5 +1,5 @@
-//! The config documents of images that `docker import` and `docker commit` make. The digest of the new
-//! layer is not known yet: the node that takes it in adds it.
+//! Builds the config documents of images for `docker import` and `docker commit`. The digest of the
+//! new layer is not known yet, so the node that receives the layer adds it.
 
 use super::{Invalid, change, time};
 use berth_model::{ContainerId, Image, Timestamp};
@@ -21,7 +21,7 @@ const KEPT: [&str; 12] = [
     "Shell",
 ];
 
-/// What the client says of the new image.
+/// The metadata that the client specifies for the new image.
 pub struct Words<'a> {
     pub changes: &'a [String],
     pub author: &'a str,

@@ -1,16 +1,19 @@
-//! Docker's words into ours and back: a pure zone.
+//! Translates between Docker's API types and berth's model. This module is pure.
 //!
-//! `request` is the create body, `spec` merges it with the image's config, `container` and
-//! `listing` show container VMs as Docker does, `exec` processes beside their main one, `image` shows images;
-//! `removal`, `making` and `transfer` are what becomes of them, `search` finds others; `signal`, `time`, `name`,
-//! `reference`, `capacity`, `platform` and `filter` are the small notations; `mounts`, `confinement`, `tmpfs`, `health`,
-//! `restart`, `log`, `nic` and `ports` are parts of a create request; `volume` and `network` are those that are to
-//! be made;
-//! `top`, `stats` and `archive` show what guests say; `frame` and `detach` are the notations of
-//! attached streams.
+//! `request` is the body of a container create, and `spec` merges it with the image's config.
+//! `mounts`, `confinement`, `tmpfs`, `health`, `restart`, `log`, `nic` and `ports` read parts of
+//! that body. `volume` and `network` read the create requests of volumes and networks.
 //!
-//! Promises: a value that is not understood is an error that names it, never a guess.
-//! Does not: decide which fields are looked at; `fields` does, before.
+//! `container` and `listing` render container VMs, `exec` renders execs, and `image` renders
+//! images. `removal`, `making`, `transfer` and `search` cover the removal, creation, transfer and
+//! search of images. `top`, `stats` and `archive` render data from guests.
+//!
+//! `signal`, `time`, `name`, `reference`, `capacity`, `platform` and `filter` parse small formats.
+//! `frame` and `detach` implement the formats of attached streams.
+//!
+//! Guarantees: an unrecognized value is an error that names the value.
+//!
+//! Does not: decide which fields are read; `fields` does that first.
 
 pub mod archive;
 pub mod capacity;

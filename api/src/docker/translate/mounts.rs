@@ -1,7 +1,8 @@
-//! What a client wants mounted: `-v`, `--mount`, `--volumes-from` and `--volume-driver`.
+//! Reads a client's mount options: `-v`, `--mount`, `--volumes-from` and `--volume-driver`.
 //!
-//! Promises: paths are clean, so that two ways to write one path are one place. Does not: know which
-//! volumes there are, or what memory is like (`tmpfs`).
+//! Guarantees: paths are normalized, so two spellings of a path are the same mount point.
+//!
+//! Does not: look up volumes, or read tmpfs options (see `tmpfs`).
 
 use super::Invalid;
 use super::request::{CreateRequest, HostConfig};
@@ -42,6 +43,7 @@ pub struct DriverConfig {
     pub options: Option<BTreeMap<String, String>>,
 }
 
+/// All mounts that a create request specifies.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Wishes {
     /// By path.
@@ -54,7 +56,7 @@ pub struct Wishes {
     pub memory: BTreeSet<String>,
 }
 
-/// A volume at a path.
+/// A request to mount one volume at a path.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Wish {
     pub volume: VolumeWish,

@@ -1,4 +1,4 @@
-//! Names of containers: which are valid, and which are made up for those that get none.
+//! Validates container names, and generates a name for a container without one.
 
 use super::Invalid;
 

@@ -1,4 +1,4 @@
-//! Networks as Docker shows them, and in `request` the body of `POST /networks/create`.
+//! Renders networks as Docker does. `request` reads the body of `POST /networks/create`.
 
 mod request;
 

@@ -1,4 +1,4 @@
-//! A container's place on a network: what clients wish of it, and how it is shown.
+//! A container's attachment to a network: reads the client's options, and renders the result.
 
 use super::container::Surroundings;
 use super::network::{self, NONE};
@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
 const NO_IP6: &str =
-    "a container's IPv6 address follows from its IPv4 address; use --ip, and leave --ip6 out";
+    "a container's IPv6 address is derived from its IPv4 address; use --ip, and leave --ip6 out";
 /// Bytes a second that a container may send, and be sent.
 const RATE_OUT: &str = "berth.rate.out";
 const RATE_IN: &str = "berth.rate.in";
@@ -50,7 +50,7 @@ pub struct AddressRequest {
     pub ipv6: Option<String>,
 }
 
-/// The same, understood; what is `None` is drawn.
+/// The validated settings of a NIC. Values that are `None` are allocated automatically.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NicWish {
     pub address: Option<Ipv4Addr>,
@@ -100,14 +100,15 @@ pub fn rates(options: &BTreeMap<String, String>) -> Result<Rates, Invalid> {
             RATE_IN => &mut rates.into,
             _ => {
                 return Err(Invalid::bad(format!(
-                    "unknown option \"{option}\" of a container's place on a network; there are {RATE_OUT} and \
-                     {RATE_IN}, in bytes a second"
+                    "unknown network endpoint option \"{option}\"; supported options: {RATE_OUT} \
+                     and {RATE_IN}, in bytes per second"
                 )));
             }
         };
         *rate = read_rate(value).ok_or_else(|| {
             Invalid::bad(format!(
-                "invalid {option}: {value:?}; write bytes a second, such as 500k, 10M or 1G, and at least 1k"
+                "invalid {option}: {value:?}; specify bytes per second, at least 1k, such as 500k, \
+                 10M or 1G"
             ))
         })?;
     }

@@ -38,7 +38,7 @@ pub fn read(request: &CreateRequest, of_image: &[String]) -> Result<Vec<Publishe
     for (text, bindings) in host.port_bindings.iter().flatten() {
         let (port, last, protocol) = expect_range(text)?;
         if port != last {
-            return Err(Invalid::bad(format!("invalid port: {text:?}; bind each port by itself")));
+            return Err(Invalid::bad(format!("invalid port: {text:?}; bind each port separately")));
         }
         // One without bindings is exposed, and no more.
         for binding in bindings.iter().flatten() {
@@ -69,9 +69,9 @@ fn expect_range(text: &str) -> Result<(u16, u16, Protocol), Invalid> {
         "tcp" => Protocol::Tcp,
         "udp" => Protocol::Udp,
         "sctp" => {
-            return Err(Invalid::bad("sctp ports cannot be published; there are tcp and udp"));
+            return Err(Invalid::bad("sctp ports cannot be published; use tcp or udp"));
         }
-        other => return Err(Invalid::bad(format!("invalid protocol of a port: {other}"))),
+        other => return Err(Invalid::bad(format!("invalid port protocol: {other}"))),
     };
     Ok((first, last, protocol))
 }
@@ -81,12 +81,13 @@ fn bind(port: u16, protocol: Protocol, binding: &Binding) -> Result<PublishedPor
         "" => Ipv4Addr::UNSPECIFIED,
         text if text.contains(':') => {
             return Err(Invalid::bad(format!(
-                "ports are not published at IPv6 addresses alone, such as {text}; name one of IPv4, or none"
+                "ports cannot be published only on an IPv6 address such as {text}; specify an IPv4 \
+                 address, or none"
             )));
         }
         text => text
             .parse()
-            .map_err(|_| Invalid::bad(format!("invalid IP address of a port: {text}")))?,
+            .map_err(|_| Invalid::bad(format!("invalid IP address for a published port: {text}")))?,
     };
     let among = match binding.host_port.as_deref().unwrap_or_default() {
         "" | "0" => (0, 0),
@@ -219,7 +220,7 @@ mod tests {
 
     #[test]
     fn what_is_no_port_is_refused() {
-        let sctp = "sctp ports cannot be published; there are tcp and udp";
+        let sctp = "sctp ports cannot be published; use tcp or udp";
         assert_eq!(binding("80/sctp", "", "80"), sctp);
         assert!(binding("80/tcp", "::1", "80").contains("IPv6"));
         for (port, address, at) in

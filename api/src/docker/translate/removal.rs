@@ -1,4 +1,4 @@
-//! What `docker rmi` takes away, and when it must not, as the engine decides and words it.
+//! Decides what `docker rmi` removes and when it is refused, with Docker Engine's rules and texts.
 
 use berth_model::{ContainerVm, Image, LayerId, VmState};
 use serde_json::{Value, json};
@@ -21,7 +21,7 @@ pub struct Removal {
 #[error("{0}")]
 pub struct Conflict(pub String);
 
-/// What stands around an image.
+/// The state that determines whether an image can be removed.
 pub struct Around<'a> {
     /// Container VMs of it.
     pub users: Vec<&'a ContainerVm>,

@@ -1,6 +1,6 @@
-//! The body of `POST /containers/create`, as far as it is honoured.
+//! The honoured fields of the body of `POST /containers/create`.
 //!
-//! Read from what `fields` let through, so that nothing in here can be asked for and be ignored.
+//! The body is read after `fields` has checked it, so no requested setting is silently ignored.
 
 use super::confinement::{self, UlimitWish};
 use super::devices::DeviceMapping;
@@ -110,7 +110,7 @@ pub struct NetworkingConfig {
     pub endpoints_config: Option<BTreeMap<String, Option<EndpointRequest>>>,
 }
 
-/// A command line: a list of words, or one text that is one word.
+/// A command line: a list of words, or a single string that counts as one word.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Words(pub Vec<String>);
 
@@ -221,8 +221,8 @@ impl CreateRequest {
         let binds = host.port_bindings.iter().flat_map(BTreeMap::values).flatten();
         if host.publish_all_ports.unwrap_or(false) || binds.flatten().next().is_some() {
             return Err(Invalid::bad(
-                "conflicting options: a container without networks publishes no ports; leave -p and -P \
-                 out, or give it a network",
+                "conflicting options: a container without networks cannot publish ports; leave -p \
+                 and -P out, or give it a network",
             ));
         }
         Ok(NetworkMode::None)
@@ -260,14 +260,15 @@ impl HostConfig {
         let ours = u64::try_from(shares).ok().and_then(our_shares);
         let ours = ours.and_then(|ours| u16::try_from(ours).ok());
         ours.filter(|ours| (1..=10_000).contains(ours)).map(Some).ok_or_else(|| {
-            Invalid::bad(format!("CpuShares must be from 2 to 102400, but are {shares}"))
+            Invalid::bad(format!("CpuShares must be from 2 to 102400, but is {shares}"))
         })
     }
 
     /// What its owner should know if the CPU shares that it asks for count as others.
     pub fn shares_warning(&self, counted: u64) -> Option<String> {
         let asked = self.cpu_shares.filter(|asked| u64::try_from(*asked) != Ok(counted))?;
-        Some(format!("CpuShares {asked} count as {counted}: they are kept in hundredths of 1024"))
+        Some(format!("CpuShares {asked} is rounded to {counted}: shares are stored in hundredths \
+             of 1024"))
     }
 
     pub fn memory(&self) -> Result<Option<Bytes>, Invalid> {
@@ -329,7 +330,7 @@ impl HostConfig {
         if quota < 1_000 {
             return Err(Invalid::bad("CPU cfs quota can not be less than 1ms (i.e. 1000)"));
         }
-        exact_milli(quota, period, "--cpu-quota over --cpu-period").map(Some)
+        exact_milli(quota, period, "--cpu-quota divided by --cpu-period").map(Some)
     }
 
     fn disk(&self) -> Result<Option<DiskSize>, Invalid> {
@@ -337,7 +338,7 @@ impl HostConfig {
         for (name, value) in self.storage_opt.iter().flatten() {
             if name != "size" {
                 return Err(Invalid::bad(format!(
-                    "storage option {name} is unknown; only size can be given"
+                    "unknown storage option {name}; only size is supported"
                 )));
             }
             disk = Some(DiskSize(size(value)?));
@@ -357,7 +358,7 @@ fn exact_milli(part: u64, whole: u64, option: &str) -> Result<MilliCpus, Invalid
     if scaled.is_multiple_of(whole) && scaled < u64::MAX {
         Ok(MilliCpus(scaled / whole))
     } else {
-        Err(Invalid::bad(format!("{option} must come to a whole number of thousandths of a CPU")))
+        Err(Invalid::bad(format!("{option} must be a whole number of thousandths of a CPU")))
     }
 }
 
@@ -381,7 +382,7 @@ fn extra_host(line: &str) -> Result<(String, String), Invalid> {
         .ok_or_else(|| Invalid::bad(format!("bad format for add-host: {line:?}")))?;
     if address == "host-gateway" {
         return Err(Invalid::NotYet(
-            "host-gateway is not supported yet; give an address".to_owned(),
+            "host-gateway is not supported yet; specify an IP address".to_owned(),
         ));
     }
     let bare = address.trim_start_matches('[').trim_end_matches(']');
@@ -428,7 +429,7 @@ mod tests {
     #[test]
     fn shares_that_count_as_others_are_warned_of() {
         let check = |shares: i64| host("CpuShares", json!(shares)).unwrap().shares_warning;
-        let warning = "CpuShares 2 count as 10: they are kept in hundredths of 1024";
+        let warning = "CpuShares 2 is rounded to 10: shares are stored in hundredths of 1024";
         assert_eq!(check(2).as_deref(), Some(warning));
         assert!(check(1000).is_some());
         for exact in [0, 10, 512, 1024, 2048] {

@@ -1,4 +1,4 @@
-//! `docker search`: where a term is looked for, and what is shown of the repositories found.
+//! `docker search`: chooses the registry for a term, and filters and renders the results.
 
 use super::filter::Filters;
 use super::{Invalid, reference};
@@ -41,7 +41,7 @@ pub fn limit(asked: Option<u32>) -> Result<u32, Invalid> {
     }
 }
 
-/// Which of those found are shown.
+/// The filters on search results.
 pub struct Wishes {
     official: Option<bool>,
     /// Registries do not say any more what was built automatically: nothing was.

@@ -1,5 +1,5 @@
-//! What a container VM is to be: the client's wishes over the image's config over the endpoint's
-//! defaults. Docker's create and `/v1` both end here.
+//! Builds the spec of a container VM. The client's options override the image's config, which
+//! overrides the endpoint's defaults. Both the Docker endpoint and `/v1` use it.
 
 use super::health::{self, HealthWish};
 use super::log::{self, LogWish};
@@ -16,7 +16,7 @@ use berth_model::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A client's wishes; what is empty or `None` was not said.
+/// A client's options for a container. Empty values and `None` mean unset.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Wanted {
     /// `Some` of nothing, or of one empty word, takes the image's away.
@@ -66,7 +66,7 @@ pub struct Wanted {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DiskSize(pub Bytes);
 
-/// Where it may go.
+/// Where the container may be placed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Within {
     pub cluster: Option<ClusterId>,
@@ -121,8 +121,8 @@ pub fn merge(
     labels.extend(wanted.labels);
     if let Some(value) = labels.get(BOOT_LABEL).filter(|value| *value != COLD_BOOT) {
         return Err(Invalid::bad(format!(
-            "label {BOOT_LABEL}={value} is not known: {COLD_BOOT} gives the container a machine that boots by \
-             itself, leave the label out for one that starts from a template"
+            "unknown label value {BOOT_LABEL}={value}; use {COLD_BOOT} to boot the VM from \
+             scratch, or leave the label out to start it from a template"
         )));
     }
     let (health, shell) = health::of_image(&image.document);
@@ -199,7 +199,7 @@ fn check_sizes(wanted: &Wanted) -> Result<(), Invalid> {
         return Err(Invalid::bad("Minimum memory limit allowed is 6MB"));
     }
     if wanted.disk.is_some_and(|size| size.0 < DISK_MIN) {
-        return Err(Invalid::bad("the smallest disk of a container VM is 16 MiB; ask for more"));
+        return Err(Invalid::bad("the disk of a container VM must be at least 16 MiB"));
     }
     Ok(())
 }
@@ -218,8 +218,8 @@ pub fn check_demand(demand: &Demand, cpus: &str) -> Result<(), Invalid> {
     let vcpus = demand.vcpus();
     match confinement::highest_cpu(cpus)? {
         Some(highest) if highest >= vcpus => Err(Invalid::bad(format!(
-            "Requested CPUs are not available - requested {cpus}, available: 0-{}: the container VM \
-             has {vcpus} of its own; ask for more with --cpus",
+            "Requested CPUs are not available - requested {cpus}, available: 0-{}: the container \
+             VM has {vcpus} of its own; request more with --cpus",
             vcpus - 1
         ))),
         Some(_) | None => Ok(()),
@@ -310,8 +310,8 @@ fn warnings(volumes: &[String]) -> Vec<String> {
     });
     own.map(|path| {
         format!(
-            "volume {path} lies in the container's delta disk, since there is no volume store \
-             {DEFAULT_STORE}: its data is removed with the container"
+            "volume {path} is stored in the container's delta disk, because there is no volume \
+             store {DEFAULT_STORE}: its data is removed with the container"
         )
     })
     .collect()

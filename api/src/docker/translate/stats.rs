@@ -1,7 +1,9 @@
-//! `docker stats`: what a guest says that its container uses, in the engine's terms.
+//! `docker stats`: renders a guest's usage sample in Docker Engine's format.
 //!
-//! The machine whose CPU time is the measure is the container VM itself: 100 % is one of its own
-//! virtual CPUs. Promises: every member that the engine sends; what a guest does not count is 0.
+//! CPU usage is relative to the container VM: 100 % is one of its virtual CPUs.
+//!
+//! Guarantees: every field that Docker Engine sends is present. Values that a guest does not
+//! measure are 0.
 
 use super::time;
 use berth_model::ContainerVm;

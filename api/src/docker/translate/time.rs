@@ -1,4 +1,4 @@
-//! Times as Docker writes them, and spans as it tells them to people.
+//! Docker's formats for timestamps and human-readable durations.
 
 use super::Invalid;
 use berth_model::Timestamp;
@@ -30,7 +30,7 @@ pub fn seconds(time: Timestamp) -> i64 {
 pub fn parse_ns(name: &str, text: &str) -> Result<Option<u64>, Invalid> {
     let wrong = || {
         Invalid::bad(format!(
-            "{name}: {text:?} is not a time; give seconds since 1970 or an RFC 3339 time"
+            "{name}: {text:?} is not a time; use a Unix timestamp or an RFC 3339 time"
         ))
     };
     if text.is_empty() || text == "0" {

@@ -1,4 +1,4 @@
-//! `--tmpfs` and `--mount type=tmpfs`: memory as files.
+//! `--tmpfs` and `--mount type=tmpfs`.
 
 use super::Invalid;
 use super::mounts::Mount;

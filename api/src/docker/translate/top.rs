@@ -9,7 +9,7 @@ use berth_model::errand::ProcessInfo;
 use berth_model::{Bytes, Timestamp};
 use serde_json::{Value, json};
 
-/// What some columns need besides a process.
+/// The data that some columns need in addition to the process.
 #[derive(Clone, Copy, Debug)]
 pub struct Around {
     pub now: Timestamp,
@@ -89,14 +89,14 @@ fn columns(arguments: &str) -> Result<Vec<(&'static str, &'static Column)>, Inva
     });
     let Some(listed) = listed else {
         return Err(Invalid::bad(format!(
-            "ps arguments {arguments:?} are not known here; there are -ef, aux and -o with a list \
-             of columns"
+            "ps arguments {arguments:?} are not supported; use -ef, aux, or -o with a list of \
+             columns"
         )));
     };
     let names = listed.split([',', ' ']).filter(|name| !name.is_empty());
     let names: Vec<&str> = names.take(COLUMNS_MAX + 1).collect();
     if names.len() > COLUMNS_MAX {
-        return Err(Invalid::bad(format!("ps shows {COLUMNS_MAX} columns at most here")));
+        return Err(Invalid::bad(format!("ps can show at most {COLUMNS_MAX} columns")));
     }
     named(&names)
 }
@@ -107,7 +107,7 @@ fn named(names: &[&str]) -> Result<Vec<(&'static str, &'static Column)>, Invalid
         found.map(|column| (column.1, column)).ok_or_else(|| {
             let known: Vec<&str> = COLUMNS.iter().map(|column| column.0[0]).collect();
             Invalid::bad(format!(
-                "ps knows no column {name:?} here; there are {}",
+                "unknown ps column {name:?}; supported columns: {}",
                 known.join(", ")
             ))
         })

@@ -1,10 +1,10 @@
-//! Pulls, pushes and loads as their clients are told of them: one JSON object a line.
+//! Progress messages of pulls, pushes and loads: one JSON object per line.
 
 use berth_model::registry::LayerStep;
 use berth_model::{BlobDigest, Bytes};
 use serde_json::{Value, json};
 
-/// Which way images go.
+/// The direction of an image transfer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Way {
     Pull,

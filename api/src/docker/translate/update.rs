@@ -75,7 +75,7 @@ pub fn request(checked: &Value, vm: &ContainerVm) -> String {
 fn cpu(body: &HostConfig, made: &HostConfig) -> Result<Option<MilliCpus>, Invalid> {
     if body.cpu_quota.is_some_and(|quota| quota < 0) {
         return Err(Invalid::bad(
-            "a container VM always has a limit of CPUs; say how many with --cpus or --cpu-quota",
+            "a container VM always has a CPU limit; set it with --cpus or --cpu-quota",
         ));
     }
     let new = |value: Option<i64>| value.filter(|value| *value != 0);
@@ -139,7 +139,7 @@ mod tests {
             let vm = vm(running(), Wanted::default());
             read(json!({"CpuShares": shares}), &vm).unwrap().1
         };
-        let warning = "CpuShares 3 count as 10: they are kept in hundredths of 1024";
+        let warning = "CpuShares 3 is rounded to 10: shares are stored in hundredths of 1024";
         assert_eq!(warnings(3), [warning]);
         for exact in [512, 1024, 0] {
             assert_eq!(warnings(exact), [""; 0], "{exact}");

@@ -1,5 +1,4 @@
-//! A volume as its client wants it: the body of `POST /volumes/create`, which `--mount` says in its own
-//! words.
+//! A client's request for a volume, from the body of `POST /volumes/create` or from `--mount`.
 
 use super::{Invalid, capacity, name};
 use berth_model::volume::DEFAULT_STORE;
@@ -25,7 +24,7 @@ pub struct VolumeRequest {
     pub labels: Option<BTreeMap<String, String>>,
 }
 
-/// The same, understood.
+/// The validated settings of a requested volume.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct VolumeWish {
     /// `None` for one that nobody names.
@@ -61,7 +60,8 @@ impl VolumeRequest {
         let labelled = labelled.map(|text| capacity::read(CAPACITY_LABEL, &text)).transpose()?;
         if capacity.zip(labelled).is_some_and(|(one, other)| one != other) {
             return Err(Invalid::bad(format!(
-                "the option Capacity and the label {CAPACITY_LABEL} name different sizes; give one of them"
+                "the option Capacity and the label {CAPACITY_LABEL} specify different sizes; use \
+                 only one of them"
             )));
         }
         let (capacity, grows) = (labelled.or(capacity), labelled.is_some());
@@ -100,8 +100,8 @@ fn read_options(
             "capacity" => size = Some(capacity::read("Capacity", value)?),
             _ => {
                 return Err(Invalid::bad(format!(
-                    "unknown volume option \"{option}\"; there are VolumeStore (label of a store) and \
-                     Capacity (such as 10GB)"
+                    "unknown volume option \"{option}\"; supported options: VolumeStore (label of \
+                     a volume store) and Capacity (such as 10GB)"
                 )));
             }
         }
@@ -179,8 +179,8 @@ pub mod tests {
         let refused = |body| wish(body).unwrap_err().to_string();
         assert_eq!(
             refused(json!({"DriverOpts": {"size": "1"}})),
-            "unknown volume option \"size\"; there are VolumeStore (label of a store) and Capacity (such \
-             as 10GB)"
+            "unknown volume option \"size\"; supported options: VolumeStore (label of a volume \
+             store) and Capacity (such as 10GB)"
         );
         assert_eq!(refused(json!({"Driver": "nfs"})), "plugin \"nfs\" not found");
         for name in ["a", "/ab", "a b", "-ab"] {

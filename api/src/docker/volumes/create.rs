@@ -1,7 +1,8 @@
-//! `docker volume create`, and each volume that a container has made for it.
+//! `docker volume create`, and the volumes that are created for a container.
 //!
-//! Promises: a name that is there is taken as it is, also if somebody made it a moment ago; options that it
-//! does not have are a conflict. Only the label `berth.capacity` changes one that is there: it grows.
+//! Guarantees: an existing volume of the same name is reused, even if it was created concurrently.
+//! Different options are a conflict. Only the label `berth.capacity` changes an existing volume, by
+//! growing it.
 
 use super::{place, show};
 use crate::docker::answer::{self, Answer};
@@ -23,7 +24,7 @@ use std::collections::BTreeMap;
 /// Longest body.
 const BODY_MAX: usize = 64 << 10;
 
-/// A volume that is not there yet.
+/// A volume that has yet to be created.
 pub struct New {
     pub id: VolumeId,
     pub name: String,
@@ -52,7 +53,7 @@ pub async fn create(mut call: Call) -> Result<Answer, DockerError> {
     let fleet = call.newest();
     let volume = fleet
         .volume(id)
-        .ok_or_else(|| DockerError::conflict("the volume was removed while it was created"))?;
+        .ok_or_else(|| DockerError::conflict("the volume was removed while it was being created"))?;
     Ok(answer::json(StatusCode::CREATED, &show::summary(&fleet, volume)))
 }
 
@@ -87,11 +88,12 @@ pub fn find<'a>(view: &'a View, wish: &VolumeWish) -> Result<Option<&'a Volume>,
         Some(volume) if wish.contradicts(volume) => {
             let wants_more = wish.capacity.is_some_and(|size| size > volume.size);
             let instead = match volume.datastore() {
-                Some(_) if wants_more => format!("make it larger with the label {CAPACITY_LABEL}"),
+                Some(_) if wants_more => format!("grow it with the label {CAPACITY_LABEL}"),
                 Some(_) | None => "choose another name".to_owned(),
             };
             Err(DockerError::conflict(format!(
-                "volume {} is there with other options; leave them out to use it, or {instead}",
+                "volume {} already exists with different options; leave them out to use it, or \
+                 {instead}",
                 volume.name
             )))
         }
@@ -107,7 +109,7 @@ impl New {
             (StorePlace::Nfs(_), None) => Bytes::ZERO,
             (StorePlace::Nfs(_), Some(_)) => {
                 return Err(DockerError::bad(format!(
-                    "store {} is on NFS, where volumes have no Capacity; leave it out",
+                    "volume store {} is on NFS, where volumes have no Capacity; leave it out",
                     wish.store()
                 )));
             }

@@ -1,12 +1,15 @@
-//! Jobs of volumes, which nodes do for the leader's replica.
+//! Runs volume jobs. The leader's replica sends each job to a node.
 //!
 //! ```text
 //!  volumes at work ── order ──► one task each ──► a stream to a node ──► TellVolumeJob
-//!                       └ another, or none: the stream is cut, and the job begun anew
+//!                       └ another, or none: the stream is closed and the job restarts
 //! ```
-//! Promises: a job is asked for until a node has told how it ended, whoever dies meanwhile, and by one replica
-//! at a time as far as that can be known; nodes see to the rest. A start does not wait for the job of a volume
-//! at rest. Does not: keep anything that is not in the fleet, nor say what follows a job.
+//!
+//! Guarantees: a job is retried until a node reports its result, whichever process fails meanwhile.
+//! One replica at a time requests it, as far as a replica can know; the nodes handle the remaining
+//! races. A container start does not wait for the job of an idle volume.
+//!
+//! Does not: store state outside the fleet, or decide what follows a job.
 
 use super::{leads, submit_once, submit_own};
 use crate::docker::Docker;
@@ -45,7 +48,8 @@ const TELL_PERMILLE: u16 = 50;
 /// Longest report, in bytes.
 const REPORT_MAX: usize = 1 << 20;
 
-/// How a job is to be done now. When this changes, its stream is cut and it is begun anew, 10 s later.
+/// How a job must currently be run. When this changes, the job's stream is closed and the job
+/// restarts 10 s later.
 #[derive(Clone, Debug, PartialEq)]
 struct Order {
     since: Timestamp,
@@ -56,7 +60,7 @@ struct Order {
     holder: Option<(ContainerId, Epoch)>,
 }
 
-/// An order that somebody carries out, until this is dropped.
+/// A job in progress. Dropping this cancels it.
 struct Errand {
     order: Order,
     task: JoinHandle<()>,
@@ -68,6 +72,7 @@ impl Drop for Errand {
     }
 }
 
+/// The jobs that this replica runs while it is the leader.
 #[derive(Default)]
 struct Desk {
     errands: BTreeMap<VolumeId, Errand>,
@@ -199,7 +204,7 @@ fn order(fleet: &Fleet, volume: &Volume, before: Option<HostId>) -> Option<Order
     })
 }
 
-/// What a host must have for a job of a volume that no machine writes.
+/// The requirements on a host for the job of a volume that no VM is writing.
 struct Needs<'a> {
     /// The volume's own first, if its disk is needed.
     datastores: Vec<DatastoreId>,
@@ -276,7 +281,7 @@ async fn carry_out(docker: Arc<Docker>, id: VolumeId, order: Order, turns: Optio
         let Err(error) = have_done(&docker, id, &order).await else { return };
         drop(turn);
         docker.metrics.volume_job(work, "again");
-        tracing::warn!(%error, volume = %id, work, "a volume's job is not done; it is asked for again");
+        tracing::warn!(%error, volume = %id, work, "volume job did not finish; retrying");
         tokio::time::sleep(pause).await;
     }
 }
@@ -299,7 +304,8 @@ async fn have_done(docker: &Docker, id: VolumeId, order: &Order) -> Result<(), D
                 let tell = CommandBody::TellVolumeJob { id, since: order.since, report };
                 if let Err(error) = submit_own(docker, tell).await {
                     // Hours of work are not to be lost for this.
-                    tracing::debug!(%error, volume = %id, "a job's progress is not recorded");
+                    tracing::debug!(%error, volume = %id, "cannot record the progress of a volume \
+                         job");
                 }
             }
         } else if let Piece::Output { data, .. } = piece

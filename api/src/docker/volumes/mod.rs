@@ -1,13 +1,14 @@
-//! Volumes: what an endpoint sees of them, and how they come and go.
+//! Handlers of the volume routes: list, inspect, create and remove.
 //!
 //! ```text
 //!  create ────────────────────┐
 //!  mounting: of a container ──┴► place: which datastore ──► CreateVolume
 //!  delete, prune, rm -v ──► RemoveVolume ──► removal: a node deletes the disk ──► VolumeGone
-//!  /v1, schedules ──► StartVolumeJob ──► jobs: a node does what takes time ──► TellVolumeJob
+//!  /v1, schedules ──► StartVolumeJob ──► jobs: a node runs the job ──► TellVolumeJob
 //! ```
-//! Promises: nothing on a datastore is touched here but to delete it: a volume's disk is made by the first
-//! start of a container that mounts it.
+//!
+//! Guarantees: creating a volume writes nothing to a datastore. The first start of a container that
+//! mounts the volume creates its disk.
 
 pub(super) mod create;
 pub(super) mod jobs;
@@ -156,7 +157,7 @@ pub(super) async fn remove_own(call: &Call, view: &View, spec: &ContainerSpec) {
 async fn give_up(call: &Call, view: &View, id: VolumeId) {
     match remove(call, view, id).await {
         Ok(()) | Err(SubmitError::Rejected(_)) => {}
-        Err(error) => tracing::warn!(%error, volume = %id, "a volume that nobody needs stays"),
+        Err(error) => tracing::warn!(%error, volume = %id, "cannot remove an unused volume"),
     }
 }
 
@@ -189,7 +190,7 @@ pub(super) async fn sizes<'a>(
             Ok(Some(Piece::DiskUse(sizes))) => Some(volumes.into_iter().zip(sizes)),
             Ok(_) => None,
             Err(error) => {
-                tracing::warn!(%error, "a host does not tell how much volumes take");
+                tracing::warn!(%error, "cannot get the disk usage of volumes from a host");
                 None
             }
         }
@@ -205,7 +206,7 @@ async fn nfs_server(call: &Call, fleet: &Fleet, server: Ipv4Addr) -> Option<&'st
         Ok(()) => Some("answers"),
         Err(StreamError::Failed(_)) => Some("does not answer"),
         Err(error) => {
-            tracing::warn!(%error, "a host does not tell whether an NFS server answers");
+            tracing::warn!(%error, "cannot check the NFS server from a host");
             None
         }
     }

@@ -1,13 +1,14 @@
-//! What a container that is made has mounted: volumes by name, volumes of its own, and directories of its
-//! disk.
+//! Resolves the mounts of a new container: named volumes, anonymous volumes, and directories of its
+//! delta disk.
 //!
 //! ```text
 //!  -v, --mount ─► --volumes-from ─► declared by the client ─► declared by the image     the first at a path counts
 //!   by name: is it there? ─ no ─┐    └──── one of its own ────┘
 //!                               └─► place::choose, all at once ─► CreateVolume each ─► CreateContainer
 //! ```
-//! Promises: where a create fails, volumes that were made for that container alone are taken back; those with
-//! names stay, as with the engine.
+//!
+//! Guarantees: if the create fails, the anonymous volumes created for it are removed. Named volumes
+//! remain, as with Docker Engine.
 
 use super::create::{self, New};
 use super::{give_up, place};
@@ -26,6 +27,7 @@ use berth_model::{
 use berth_scheduler::Fleet;
 use std::collections::{BTreeMap, BTreeSet};
 
+/// The mounts of a new container, and the volumes to create or grow for it.
 #[derive(Default)]
 pub struct Mounting {
     /// By path.
@@ -94,7 +96,8 @@ impl Mounting {
             |wish: &VolumeWish| wish.options != volume.options || wish.capacity != volume.capacity;
         if let Some(new) = same.filter(|new| differs(&new.wish)) {
             return Err(DockerError::bad(format!(
-                "volume {} is wanted at two paths with different options; give both the same",
+                "volume {} is mounted at two paths with different options; use the same options \
+                 for both",
                 new.name
             )));
         }
@@ -139,8 +142,8 @@ impl Mounting {
                 Mount::Device(_) => continue,
                 Mount::Own(path) => {
                     return Err(DockerError::bad(format!(
-                        "container {name} keeps {path} in its own disk, which no other can mount; make it \
-                         a named volume"
+                        "container {name} stores {path} in its delta disk, which other containers \
+                         cannot mount; use a named volume"
                     )));
                 }
             };
@@ -218,13 +221,14 @@ impl Mounting {
         let (disks, nfs): (Vec<_>, Vec<_>) = found.chain(new).partition(|(_, is_disk)| *is_disk);
         if disks.len() > Demand::DISKS_MAX {
             return Err(DockerError::bad(format!(
-                "a container VM has at most {} volumes that are disks",
+                "a container VM can mount at most {} disk volumes",
                 Demand::DISKS_MAX
             )));
         }
         match nfs.first() {
             Some((name, _)) if !reaches_out => Err(DockerError::bad(format!(
-                "volume {name} is on NFS, which the container reaches over its network; give it one"
+                "volume {name} is on NFS, which the container accesses over its network; connect \
+                 the container to a network that is not internal"
             ))),
             Some(_) | None => Ok(()),
         }

@@ -1,7 +1,10 @@
-//! Where new volumes lie, and what the places of volumes mean for containers.
+//! Chooses the datastores of new volumes, and describes how the location of volumes constrains a
+//! container.
 //!
-//! Promises: a container and all its new volumes are one decision, so that some host reaches them all. Does
-//! not: hold that place; apply looks again, and the planner chooses the host.
+//! Guarantees: a container and all its new volumes are placed in one decision, so some host can
+//! access all of them.
+//!
+//! Does not: reserve the placement. Apply checks it again, and the planner chooses the host.
 
 use berth_model::device::DEVICES_LABEL;
 use berth_model::volume::{KNOWN, Mount, StorePlace, VOLUMES_LABEL};
@@ -99,7 +102,7 @@ pub fn lie(fleet: &Fleet, spec: &ContainerSpec) -> String {
         return String::new();
     }
     told.sort_unstable();
-    format!("; its volumes lie on: {}", told.join(", "))
+    format!("; its volumes are on: {}", told.join(", "))
 }
 
 /// `hosts h1, h2`; of many the first ones.

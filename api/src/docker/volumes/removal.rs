@@ -1,10 +1,10 @@
-//! Disks of removed volumes, deleted by a node that reaches them. Now and then the leader's replica sees to
-//! it, and whichever took a volume away does at once.
+//! Has a node delete the disks of removed volumes. The leader does this periodically. A replica
+//! that removes a volume does it immediately.
 //!
-//! Promises: a volume is charged until a node has said that nothing is left of it. What is to go is read from a
-//! fleet that holds everything acknowledged before, for its files may have been given to somebody since; while a
-//! restored cell waits for its hosts, nothing is deleted. What a datastore refuses or does not answer is asked
-//! for again, and keeps the others waiting for one round at most.
+//! Guarantees: a volume's space stays allocated until a node confirms the deletion. The list of
+//! disks comes from a linearizable read, because the files may have been reassigned. Nothing is
+//! deleted during a roll call. A deletion that fails or times out is retried, and delays other
+//! datastores by at most one round.
 
 use super::{host_on, leads, submit_own};
 use crate::docker::Docker;
@@ -45,7 +45,7 @@ async fn remove_all(docker: &Docker) {
     let reading = match docker.scheduler.read(Consistency::Linearizable).await {
         Ok(reading) => reading,
         Err(error) => {
-            tracing::debug!(%error, "disks of removed volumes wait for a leader");
+            tracing::debug!(%error, "deletion of volume disks is waiting for a leader");
             return;
         }
     };
@@ -82,7 +82,7 @@ async fn remove_on(
         match docker.streams.carry_out(host, request).await {
             Ok(()) => forget(docker, volume).await,
             Err(error) => {
-                tracing::warn!(%error, volume = %id, "the disk of a removed volume is still there");
+                tracing::warn!(%error, volume = %id, "cannot delete the disk of a removed volume");
                 // This one may be refused for itself; where nobody answers, the next would wait too.
                 if !matches!(error, StreamError::Refused(_) | StreamError::Failed(_)) {
                     return;
@@ -95,6 +95,7 @@ async fn remove_on(
 async fn forget(docker: &Docker, volume: &Volume) {
     if let Err(error) = submit_own(docker, CommandBody::VolumeGone { id: volume.id }).await {
         // The next round finds that nothing is left.
-        tracing::debug!(%error, volume = %volume.id, "it is not recorded that a volume's disk is gone");
+        tracing::debug!(%error, volume = %volume.id, "cannot record the deletion of a volume's \
+             disk");
     }
 }

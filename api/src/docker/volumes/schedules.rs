@@ -1,9 +1,12 @@
-//! What schedules want done: now and then the leader's replica starts the jobs that are due.
+//! Volume schedules. The leader's replica periodically starts the jobs that are due.
 //!
-//! Promises: a volume is late by one look at most, or by what goes on; of several schedules, the one that has
-//! waited longest is next, and one whose wish comes to nothing holds up no other. Nothing is begun that would
-//! only keep people from the volume. Does not: make up for times that were missed, nor take away what a
-//! schedule made: each job does that for its own series.
+//! Guarantees: a job is delayed by at most one check interval, or by work in progress on its
+//! volume. Among several schedules, the one that has waited longest goes first. A schedule whose
+//! job is refused does not block the others. No job is started that would only block access to the
+//! volume.
+//!
+//! Does not: catch up on missed intervals, or prune old snapshots and backups. Each job prunes its
+//! own series.
 
 use super::jobs::is_possible;
 use super::{leads, submit_own};
@@ -25,7 +28,7 @@ const MINUTE_MS: u64 = 60_000;
 /// From the beginning of a job that failed to the next by a schedule, and from a refusal to the next try.
 const AFTER_FAILURE_MS: u64 = 15 * MINUTE_MS;
 
-/// When this replica last asked for what a schedule, by its name, wants of a volume.
+/// When this replica last tried to start each schedule's job on each volume.
 type Asked = BTreeMap<(VolumeId, String), Timestamp>;
 
 /// Runs until the endpoint stops.
@@ -54,7 +57,7 @@ async fn start_due(docker: &Docker, asked: &mut Asked) {
     let reading = match docker.scheduler.read(Consistency::Linearizable).await {
         Ok(reading) => reading,
         Err(error) => {
-            tracing::debug!(%error, "schedules of volumes wait for a leader");
+            tracing::debug!(%error, "volume schedules are waiting for a leader");
             return;
         }
     };
@@ -70,11 +73,12 @@ async fn start_due(docker: &Docker, asked: &mut Asked) {
         match submit_own(docker, start).await {
             Ok(()) => {}
             Err(SubmitError::Rejected(refusal)) => {
-                tracing::warn!(%refusal, volume = %id, schedule, "a {name} is due, and is refused");
+                tracing::warn!(%refusal, volume = %id, schedule, "scheduled {name} was refused");
             }
             // Of the cell's own trouble the next would hear, too.
             Err(error) => {
-                tracing::debug!(%error, "schedules of volumes wait for the cell");
+                tracing::debug!(%error, "volume schedules are waiting for the cell to accept \
+                     commands");
                 return;
             }
         }

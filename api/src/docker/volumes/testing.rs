@@ -1,4 +1,4 @@
-//! A fleet with volumes and container VMs that mount them, for tests of what is read off it.
+//! A test fixture: a fleet with volumes, and container VMs that mount them.
 
 use crate::docker::translate::spec::{self, Wanted, Within};
 use berth_model::command::{

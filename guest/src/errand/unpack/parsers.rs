@@ -1,5 +1,4 @@
-//! Made-up archives, with sums that fit: whatever they hold, nothing is written beside the directory that
-//! they are for.
+//! Fuzz test: generated archives with valid checksums never write outside their target directory.
 
 use super::*;
 use berth_fuzz::Fuzz;

@@ -1,8 +1,8 @@
-//! What a file is beside its name and bytes: whose it is, its attributes, its mode and its time.
+//! Sets a file's metadata: owner, extended attributes, mode and time.
 //!
-//! Promises: of a link its own are set, never those of what it leads to. A file system that does not keep an
-//! attribute goes without it, as with Docker, and an NFS server that does not let root give files away keeps
-//! their owner.
+//! Guarantees: for a symbolic link, the link's own metadata is set and never its target's. As with
+//! Docker, attributes that the file system does not support are skipped. The owner is left
+//! unchanged on an NFS server that does not let root change it.
 
 use super::Rules;
 use crate::errand::pack;

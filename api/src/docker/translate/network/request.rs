@@ -81,7 +81,8 @@ impl NetworkRequest {
             configs.into_iter().partition(IpamConfig::is_ipv6);
         if configs.len() > 1 || configs6.len() > 1 {
             return Err(Invalid::bad(
-                "a network has one subnet of IPv4 and one of IPv6; make another network for the other one",
+                "a network has at most one IPv4 subnet and one IPv6 subnet; create another network \
+                 for each further subnet",
             ));
         }
         // Clients say that they want no IPv6 also where they name a subnet of it.
@@ -97,7 +98,8 @@ impl NetworkRequest {
         let reserved = reserved.collect::<Result<BTreeMap<_, _>, Invalid>>()?;
         if subnet.is_none() && (range.is_some() || gateway.is_some() || !reserved.is_empty()) {
             return Err(Invalid::bad(
-                "a gateway, a range and auxiliary addresses lie in a subnet; name it with --subnet",
+                "a gateway, an IP range and auxiliary addresses need a subnet; specify it with \
+                 --subnet",
             ));
         }
         let is_whole = range.is_some() && range == subnet;
@@ -144,10 +146,10 @@ fn check_driver(driver: &str) -> Result<(), Invalid> {
     match driver {
         "" | super::DRIVER => Ok(()),
         "macvlan" | "ipvlan" | super::EXTERNAL => Err(Invalid::bad(
-            "networks of the building are made by whoever operates the hosts: berth network set; once one is \
-             there, docker network ls shows it, and --network joins it",
+            "container networks are created by an operator with berth network set; docker network \
+             ls then lists them, and --network joins one",
         )),
-        "overlay" => Err(Invalid::bad("bridge networks span all hosts here; use driver bridge")),
+        "overlay" => Err(Invalid::bad("bridge networks already span all hosts; use driver bridge")),
         other => Err(Invalid::NotFound(format!("plugin \"{other}\" not found"))),
     }
 }
@@ -162,8 +164,8 @@ fn read_options(options: &BTreeMap<String, String>) -> Result<(u16, Trust), Inva
                 value.parse().map_err(|_| Invalid::bad(format!("invalid MTU: {value:?}")))?;
             mtu = u16::try_from(wanted).ok().filter(|wanted| *wanted <= MTU).ok_or_else(|| {
                 Invalid::bad(
-                    "a network's MTU is at most 1400: frames between hosts are encrypted; leave the \
-                     option out",
+                    "a network's MTU is at most 1400, because frames between hosts are encrypted; \
+                     leave the option out",
                 )
             })?;
             continue;
@@ -173,7 +175,7 @@ fn read_options(options: &BTreeMap<String, String>) -> Result<(u16, Trust), Inva
                 "true" => Trust::Open,
                 "false" => Trust::Published,
                 _ => {
-                    let text = format!("invalid value for {option}: {value:?}; say true or false");
+                    let text = format!("invalid value for {option}: {value:?}; use true or false");
                     return Err(Invalid::bad(text));
                 }
             };
@@ -182,7 +184,7 @@ fn read_options(options: &BTreeMap<String, String>) -> Result<(u16, Trust), Inva
         if option == KeptAddresses::OPTION {
             KeptAddresses::named(value).ok_or_else(|| {
                 let accepted = KeptAddresses::ACCEPTED;
-                Invalid::bad(format!("invalid value for {option}: {value:?}; say {accepted}"))
+                Invalid::bad(format!("invalid value for {option}: {value:?}; use {accepted}"))
             })?;
             continue;
         }
@@ -196,7 +198,8 @@ fn read_options(options: &BTreeMap<String, String>) -> Result<(u16, Trust), Inva
             }
             None => {
                 return Err(Invalid::bad(format!(
-                    "unknown network option \"{option}\"; there are {MTU_OPTION}, {ICC_OPTION} and {}",
+                    "unknown network option \"{option}\"; supported options: {MTU_OPTION}, \
+                     {ICC_OPTION} and {}",
                     KeptAddresses::OPTION
                 )));
             }
@@ -220,8 +223,8 @@ fn read_subnet6(config: IpamConfig, gateway: Option<Ipv4Addr>) -> Result<Subnet6
     let reserved = config.auxiliary_addresses.unwrap_or_default();
     if said(config.ip_range).or(other_gateway).is_some() || !reserved.is_empty() {
         return Err(Invalid::bad(
-            "IPv6 addresses end with the IPv4 address of whoever has them, the gateway's too; name the subnet \
-             alone",
+            "IPv6 addresses, including the gateway's, are derived from the IPv4 addresses; specify \
+             only the subnet",
         ));
     }
     Ok(subnet)

@@ -1,4 +1,4 @@
-//! Networks in Docker's words, there and back.
+//! Tests of the translation of networks in both directions.
 
 use super::request::{GIVEN_OPTIONS, ICC_OPTION, MTU_OPTION};
 use super::*;
@@ -118,9 +118,9 @@ fn subnets_are_read_strictly() {
     assert_eq!(check(json!(null)), " 1400");
     assert_eq!(check(json!([{"Subnet": "10.5.0.0/24", "Gateway": ""}])), "10.5.0.0/24 1400");
     assert!(check(json!([{"Subnet": "10.5.0.1/24"}])).starts_with("invalid subnet"));
-    assert!(check(json!([{"Gateway": "10.5.0.1"}])).contains("name it with --subnet"));
+    assert!(check(json!([{"Gateway": "10.5.0.1"}])).contains("specify it with --subnet"));
     let two = json!([{"Subnet": "10.5.0.0/24"}, {"Subnet": "10.6.0.0/24"}]);
-    assert!(check(two).starts_with("a network has one subnet"));
+    assert!(check(two).starts_with("a network has at most one IPv4 subnet"));
 }
 
 #[test]
@@ -135,7 +135,8 @@ fn a_network_has_ipv6_if_that_or_a_subnet_of_it_is_asked_for() {
         assert_eq!(named, Ok(Some("fd00:1::/64".parse().unwrap())));
     }
     let gateway = json!([{"Subnet": "fd00:1::/64", "Gateway": "fd00:1::1"}]);
-    assert!(check(json!({"IPAM": {"Config": gateway}})).starts_with("IPv6 addresses end with"));
+    assert!(check(json!({"IPAM": {"Config": gateway}})).starts_with("IPv6 addresses, including the \
+         gateway's, are derived"));
     let narrow = json!([{"Subnet": "fd00:1::/112"}]);
     assert!(check(json!({"IPAM": {"Config": narrow}})).contains("a prefix from 48 to 96"));
 }
@@ -144,7 +145,7 @@ fn a_network_has_ipv6_if_that_or_a_subnet_of_it_is_asked_for() {
 fn containers_may_be_kept_from_each_other() {
     let trust = |value: &str| read(json!({"Options": {ICC_OPTION: value}})).map(|new| new.trust);
     assert_eq!((trust("true"), trust("False")), (Ok(Trust::Open), Ok(Trust::Published)));
-    assert!(trust("no").unwrap_err().to_string().contains("say true or false"));
+    assert!(trust("no").unwrap_err().to_string().contains("use true or false"));
 }
 
 #[test]
@@ -154,12 +155,13 @@ fn drivers_and_options_are_those_that_are_there() {
     for of_operators in ["macvlan", "ipvlan", "external"] {
         assert!(driver(of_operators).contains("berth network set"), "{of_operators}");
     }
-    assert_eq!(driver("overlay"), "bridge networks span all hosts here; use driver bridge");
+    assert_eq!(driver("overlay"), "bridge networks already span all hosts; use driver bridge");
     assert_eq!(driver("weave"), "plugin \"weave\" not found");
     let option = |name: &str, value: &str| check(json!({"Options": {name: value}}));
     assert_eq!(option(MTU_OPTION, "1300"), " 1300");
     let most =
-        "a network's MTU is at most 1400: frames between hosts are encrypted; leave the option out";
+        "a network's MTU is at most 1400, because frames between hosts are encrypted; leave the \
+         option out";
     assert_eq!(option(MTU_OPTION, "1500"), most);
     assert_eq!(option(MTU_OPTION, "70000"), most);
     assert!(option(MTU_OPTION, "x").starts_with("invalid MTU"));

@@ -1,4 +1,4 @@
-//! The client's words and the image's, merged.
+//! Tests of merging the client's options with the image's config.
 
 use super::*;
 use crate::docker::translate::fixtures::CLI_28_BODIES;
@@ -132,7 +132,7 @@ fn an_image_s_volumes_are_directories_where_nothing_else_is() {
     assert_eq!(merged.spec.mounted().len(), 1);
     let own = ["/b".to_owned(), format!("/{volume}"), volume.to_owned()];
     assert_eq!(merged.spec.volumes, own);
-    assert!(merged.warnings[0].starts_with("volume /b lies in"), "{:?}", merged.warnings);
+    assert!(merged.warnings[0].starts_with("volume /b is stored in"), "{:?}", merged.warnings);
 }
 
 #[test]

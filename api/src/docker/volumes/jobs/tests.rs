@@ -1,4 +1,4 @@
-//! Who is to do a job, in every state that its volume can be in.
+//! Tests of which host runs a job, for every state of its volume.
 
 use super::super::testing::*;
 use super::*;

@@ -1,4 +1,4 @@
-//! What is due, and what is late.
+//! Tests of which scheduled jobs are due or overdue.
 
 use super::super::testing::*;
 use super::*;
