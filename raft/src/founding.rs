@@ -48,21 +48,21 @@ pub struct Standing {
 /// Why a replica's files could not be read or written.
 #[derive(Debug, thiserror::Error)]
 pub enum FoundingError {
-    #[error("{0} holds a replica's files already; name an empty directory")]
+    #[error("{0} already contains a replica's files; specify an empty directory")]
     Taken(String),
-    #[error("{0} holds no replica's files; name the `data` directory of a scheduler")]
+    #[error("{0} contains no replica's files; specify the `data` directory of a scheduler")]
     Nothing(String),
-    #[error("the log cannot be opened; a scheduler that uses it must be stopped first")]
+    #[error("cannot open the log; if a scheduler is using it, stop the scheduler first")]
     Open(#[source] Box<crate::StartError>),
     #[error(transparent)]
     Log(#[from] LogError),
     #[error(transparent)]
     Snapshot(#[from] SnapshotError),
-    #[error("entry {index} cannot be read: {detail}")]
+    #[error("cannot read entry {index}: {detail}")]
     Entry { index: u64, detail: String },
-    #[error("replica {0} had not joined its group yet and knows nothing of it; take another")]
+    #[error("replica {0} had not yet joined its group and has no data; use another replica")]
     Joining(ReplicaId),
-    #[error("snapshot {index} cannot be restored: {detail}")]
+    #[error("cannot restore snapshot {index}: {detail}")]
     Restore { index: u64, detail: String },
 }
 

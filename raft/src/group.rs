@@ -49,9 +49,12 @@ pub enum GroupError {
     Refused(#[from] Refusal),
     #[error("the group has no leader at the moment; try again")]
     NoLeader,
-    #[error("the change was begun but is not complete; it goes on by itself, list the replicas")]
+    #[error(
+        "the change has started but is not complete; it continues in the background, list the \
+         replicas to see its progress"
+    )]
     Unfinished,
-    #[error("replica is stopping; ask another")]
+    #[error("replica is stopping; try another replica")]
     Stopped,
 }
 

@@ -36,19 +36,19 @@ pub struct Applied {
 /// Why a command has no answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
-    #[error("too many commands are in flight, try again later")]
+    #[error("too many commands are in flight; try again later")]
     Full,
-    #[error("no leader took the command in time, it was not applied")]
+    #[error("no leader accepted the command in time; it was not applied")]
     NoLeader,
     /// Ask again with the same idempotency key.
     #[error("command may or may not have been applied")]
     Unknown,
-    #[error("command is larger than the log takes")]
+    #[error("command exceeds the size limit of the log")]
     TooLarge,
-    #[error("replica is stopping, the command was not applied")]
+    #[error("replica is stopping; the command was not applied")]
     Stopped,
     /// Only a [`Urgency::Wish`] is refused so.
-    #[error("disk space for the log is low, the command was not applied")]
+    #[error("disk space for the log is low; the command was not applied")]
     LowSpace,
 }
 
@@ -66,7 +66,7 @@ pub enum Urgency {
 /// Why a read has no index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReadError {
-    #[error("too many reads wait, try again later")]
+    #[error("too many reads are pending; try again later")]
     Full,
     #[error("no leader confirmed the read in time")]
     NoLeader,

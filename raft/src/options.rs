@@ -57,8 +57,8 @@ pub enum OptionsError {
     #[error("replica id 0 is reserved; number replicas from 1")]
     ZeroId,
     #[error(
-        "replica {0} is not in its own list of peers; give each founder the same full list, and no \
-         list to a replica that is to join"
+        "replica {0} is not in its own list of peers; give every initial replica the same full \
+         list, and no list to a replica that joins later"
     )]
     NotAmongPeers(ReplicaId),
     #[error("{0} must be greater than {1}")]

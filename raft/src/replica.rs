@@ -52,10 +52,10 @@ pub struct Replica;
 /// Why a replica did not start.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    #[error("raft settings make no sense")]
+    #[error("invalid raft settings")]
     Options(#[from] OptionsError),
     #[error(
-        "certificate {found} cannot speak for replica {id}; it needs the role scheduler and the \
+        "certificate {found} is not valid for replica {id}; it needs the role scheduler and the \
          replica id as its id"
     )]
     Identity { found: Identity, id: ReplicaId },
@@ -75,9 +75,9 @@ pub enum StartError {
          {expected_cell}; choose the right directory"
     )]
     ForeignLog { found: ReplicaId, found_cell: String, expected: ReplicaId, expected_cell: String },
-    #[error("snapshot {index} cannot be restored: {detail}")]
+    #[error("cannot restore snapshot {index}: {detail}")]
     Restore { index: u64, detail: String },
-    #[error("raft does not start from this log")]
+    #[error("cannot start raft from this log")]
     Raft(#[from] raft::Error),
     #[error("cannot listen on {address}")]
     Listen {

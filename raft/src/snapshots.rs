@@ -47,13 +47,13 @@ pub enum SnapshotError {
         source: io::Error,
     },
     #[error(
-        "snapshot {0} is damaged; do not delete it, replace this replica by a new one, as \
-         docs/replicas.md tells under \"A replica's log is damaged\""
+        "snapshot {0} is damaged; do not delete it; replace this replica with a new one, see \"A \
+         replica's log is damaged\" in docs/replicas.md"
     )]
     Damaged(PathBuf),
-    #[error("snapshot's header cannot be read")]
+    #[error("cannot read the snapshot header")]
     Envelope(#[from] EnvelopeError),
-    #[error("snapshot's header cannot be read")]
+    #[error("cannot read the snapshot header")]
     Codec(#[from] CodecError),
 }
 
@@ -127,7 +127,7 @@ impl Snapshots {
                 && path != keep
                 && let Err(error) = fs::remove_file(&path)
             {
-                tracing::warn!(path = %path.display(), %error, "part of an old snapshot stays");
+                tracing::warn!(path = %path.display(), %error, "cannot remove a partial snapshot");
             }
         }
     }
@@ -175,7 +175,7 @@ impl Snapshots {
                 && path < keep
                 && let Err(error) = self.files.remove(&path)
             {
-                tracing::warn!(path = %path.display(), %error, "old snapshot stays");
+                tracing::warn!(path = %path.display(), %error, "cannot remove an old snapshot");
             }
         }
     }
@@ -188,7 +188,7 @@ impl Snapshots {
             if Some(&path) != keep.as_ref()
                 && let Err(error) = self.files.remove(&path)
             {
-                tracing::warn!(path = %path.display(), %error, "old snapshot stays");
+                tracing::warn!(path = %path.display(), %error, "cannot remove an old snapshot");
             }
         }
         Ok(())

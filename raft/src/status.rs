@@ -58,27 +58,27 @@ pub enum StopReason {
 impl std::fmt::Display for StopReason {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            StopReason::Asked => write!(f, "stopped as asked"),
+            StopReason::Asked => write!(f, "stopped on request"),
             StopReason::Diverged { index } => write!(
                 f,
-                "state after index {index} differs from that of the others; replace this replica by a \
-                 new one, as docs/replicas.md tells"
+                "state after index {index} differs from that of the other replicas; replace this \
+                 replica with a new one, see docs/replicas.md"
             ),
             StopReason::LostLog { last, acknowledged } => write!(
                 f,
                 "log ends at {last} but {acknowledged} had been acknowledged: the disk lost data; \
-                 replace this replica by a new one, as docs/replicas.md tells"
+                 replace this replica with a new one, see docs/replicas.md"
             ),
             StopReason::Removed => write!(
                 f,
-                "this replica was removed from its group; delete its directory, and let it join again \
-                 under an id that was never used"
+                "this replica was removed from its group; delete its directory, and add it again \
+                 with an unused id"
             ),
             StopReason::UnreadableEntry { index, detail } => {
-                write!(f, "entry {index} cannot be read: {detail}")
+                write!(f, "cannot read entry {index}: {detail}")
             }
             StopReason::UnusableSnapshot { index, detail } => {
-                write!(f, "snapshot of index {index} cannot be used: {detail}")
+                write!(f, "cannot use the snapshot at index {index}: {detail}")
             }
         }
     }

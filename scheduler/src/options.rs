@@ -81,21 +81,24 @@ pub struct BootstrapOptions {
 /// Options that cannot stand.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum OptionsError {
-    #[error("silent_after is {0:?}; set it between 1 s and 10 min")]
+    #[error("silent_after is {} s; set it between 1 s and 10 min", .0.as_secs_f64())]
     SilentAfter(Duration),
-    #[error("propose_timeout is {0:?}; set it between 100 ms and 1 min")]
+    #[error("propose_timeout is {} ms; set it between 100 ms and 1 min", .0.as_millis())]
     ProposeTimeout(Duration),
     #[error("planners is {0}; set it between 1 and 64")]
     Planners(usize),
     #[error("placement_queue is {0}; set it between 1024 and 1048576")]
     PlacementQueue(usize),
-    #[error("max_hold is {0:?}; set it between 1 s and 366 days, or leave it out")]
+    #[error("max_hold is {} s; set it between 1 s and 366 days, or omit it", .0.as_secs_f64())]
     MaxHold(Duration),
-    #[error("a backup every {0:?} cannot be; set it between 1 min and 30 days")]
+    #[error("the backup interval is {} s; set it between 1 min and 30 days", .0.as_secs_f64())]
     BackupEvery(Duration),
-    #[error("nodes cannot dial {0}; say with nodes_advertise where they reach this replica")]
+    #[error(
+        "nodes cannot connect to {0}; set nodes_advertise to an address at which they can reach \
+         this replica"
+    )]
     NodesAdvertise(SocketAddr),
-    #[error("bootstrap names no cluster; a cell needs at least one")]
+    #[error("the bootstrap configuration has no cluster; a cell needs at least one")]
     NoCluster,
 }
 

@@ -117,7 +117,7 @@ pub fn none_of(wrong: &[String], detail: impl Into<String>) -> Result<String, St
         return Ok(detail.into());
     }
     let shown = wrong[..wrong.len().min(SHOWN)].join("; ");
-    Err(if wrong.len() > SHOWN { format!("{shown}; {} in all", wrong.len()) } else { shown })
+    Err(if wrong.len() > SHOWN { format!("{shown}; {} in total", wrong.len()) } else { shown })
 }
 
 /// Share of the hosts' cpu or memory that is charged, whichever is fuller, in percent.

@@ -82,7 +82,7 @@ pub async fn tidily<'a, E: From<DockerError>>(
     };
     for docker in endpoints {
         if let Err(error) = docker.clean().await {
-            tracing::warn!(%error, names = docker.prefix, "some of what was made is left behind");
+            tracing::warn!(%error, names = docker.prefix, "cannot remove some of the benchmark's objects");
         }
     }
     outcome

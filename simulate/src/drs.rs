@@ -40,8 +40,8 @@ pub fn run(options: Options) -> Sheet {
     let cpu = clock::process_cpu().saturating_sub(began);
 
     let about = format!(
-        "{hosts} hosts, {vms} container VMs crowded on the first of them, groups of {GROUP} apart; \
-         the shipped balancing plan in memory, nothing is migrated"
+        "{hosts} hosts, {vms} container VMs concentrated on the first hosts, anti-affinity groups \
+         of {GROUP}; the production balancer in memory, no real migrations"
     );
     let mut sheet = Sheet::new(BENCH, about);
     sheet.figure(CASE, "cpu_seconds", cpu.as_secs_f64(), "s");
@@ -57,12 +57,12 @@ pub fn run(options: Options) -> Sheet {
 
     let mut after = ground.clone();
     let wrong = after.carry_out(&plan);
-    let detail = format!("{} moves carried out one by one", plan.moves.len());
+    let detail = format!("{} moves replayed in order", plan.moves.len());
     sheet.check(CASE, "moves_are_legal", none_of(&wrong, detail));
     let recounted = [ground.imbalance(), after.imbalance()];
     let promised = [plan.before.sum() as f64, plan.after.sum() as f64];
     let near = recounted.iter().zip(promised).all(|(a, b)| (a - b).abs() <= ROUNDING);
-    let detail = format!("{:.0} before and {:.0} after, recounted", recounted[0], recounted[1]);
+    let detail = format!("{:.0} before and {:.0} after, recomputed", recounted[0], recounted[1]);
     sheet.check(CASE, "imbalance_is_true", if near { Ok(detail) } else { Err(detail) });
     let better = recounted[1] <= recounted[0];
     let detail = "not worse than before".to_owned();
@@ -141,11 +141,15 @@ impl Ground {
                 continue;
             };
             if row.host != made.from || made.from == made.to || made.to >= self.hosts.len() {
-                wrong.push(format!("move {turn}: it is not there, or goes nowhere"));
+                wrong.push(format!(
+                    "move {turn}: the VM is not on the source host, or the target is invalid"
+                ));
                 continue;
             }
             if !self.apart(made.vm, made.to) {
-                wrong.push(format!("move {turn}: one of its group is there"));
+                wrong.push(format!(
+                    "move {turn}: the target has a member of the same anti-affinity group"
+                ));
             }
             self.vms[made.vm].host = made.to;
             let there = self.vms.iter().filter(|vm| vm.host == made.to);

@@ -46,8 +46,8 @@ pub struct Options {
 pub fn run(options: Options) -> Sheet {
     let Options { hosts, vms, .. } = options;
     let about = format!(
-        "{hosts} hosts, {vms} container VMs, 85 % or quite full, coming and going; the shipped admission \
-         control in memory"
+        "{hosts} hosts, {vms} container VMs, 85 % or completely full, with churn; the production \
+         admission control in memory"
     );
     let mut sheet = Sheet::new(BENCH, about);
     for (case, tolerance, fill, apart) in [
@@ -224,17 +224,25 @@ impl Bench {
                 self.found.plans_rerun += losses.len() as u64;
                 let failing = losses.into_iter().find(|lost| !covered(&plain, lost));
                 self.found.wrong.extend(failing.map(|lost| {
-                    format!("yes to {handle} on {slot}, but the loss of {lost:?} is not covered")
+                    format!(
+                        "VM {handle} was admitted on host {slot}, but the loss of {lost:?} is not \
+                         covered"
+                    )
                 }));
             }
             Err(Shortfall::Loss { lost, .. }) => {
                 self.found.plans_rerun += 1;
                 if covered(&plain, lost) {
-                    let wrong = format!("no to {handle} on {slot}, but {lost:?} is covered");
+                    let wrong = format!(
+                        "VM {handle} was refused on host {slot}, but the loss of {lost:?} is \
+                         covered"
+                    );
                     self.found.wrong.push(wrong);
                 }
             }
-            Err(other) => self.found.wrong.push(format!("an answer of another policy: {other:?}")),
+            Err(other) => {
+                self.found.wrong.push(format!("unexpected refusal from another policy: {other}"))
+            }
         }
     }
 
@@ -277,7 +285,8 @@ impl Bench {
         let free: u64 = self.free.iter().map(|room| room.memory).sum();
         let all = self.limit.memory.saturating_mul(self.free.len() as u64).max(1);
         sheet.figure(case, "memory_charged", 100.0 - free as f64 * 100.0 / all as f64, "percent");
-        let detail = format!("{reruns} answers held against {plans_rerun} plans from scratch");
+        let detail =
+            format!("{reruns} decisions compared with {plans_rerun} plans computed from scratch");
         sheet.check(case, "answers_are_exact", none_of(&wrong, detail));
     }
 }

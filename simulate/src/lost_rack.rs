@@ -77,7 +77,7 @@ pub fn run(sheet: &mut Sheet, Options { hosts, vms, seed }: Options) -> Result<(
     let found = if left == 0 {
         Ok(format!("{runs} of {runs}"))
     } else {
-        Err(format!("{left} of {runs} do not"))
+        Err(format!("{left} of {runs} did not restart"))
     };
     sheet.check(CASE, "all_run_again", found);
     Ok(())

@@ -101,7 +101,8 @@ impl Workload {
     ) -> Workload {
         let Some(trace) = trace else {
             let cell = MadeUp::new(hosts, vms, fill, 0).cell(strategy);
-            let about = "made-up mix of six shapes, equal hosts with shared datastores".to_owned();
+            let about =
+                "synthetic mix of six shapes, identical hosts with shared datastores".to_owned();
             return Workload { mix: Mix::made_up(), cell, about };
         };
         let mix = Mix::of(trace.demands());
@@ -111,7 +112,7 @@ impl Workload {
         if named.is_empty() {
             let size = equal_hosts(&mix, hosts, vms, fill);
             let about = format!(
-                "shapes of the {} trace in its order, equal hosts of {} and {}",
+                "shapes of the {} trace in trace order, identical hosts with {} and {}",
                 trace.name(),
                 size.cpu,
                 size.memory
@@ -120,7 +121,7 @@ impl Workload {
             return Workload { cell: Cell::of(facts, policy), mix, about };
         }
         let about = format!(
-            "shapes of the {} trace in its order, on its {} hosts in turn",
+            "shapes of the {} trace in trace order, cycling through its {} hosts",
             trace.name(),
             named.len()
         );

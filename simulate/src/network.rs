@@ -63,7 +63,7 @@ pub struct Pair {
 pub enum NetworkError {
     #[error(transparent)]
     Docker(#[from] DockerError),
-    #[error("what qperf says cannot be read: {0}")]
+    #[error("cannot parse the output of qperf: {0}")]
     Qperf(String),
 }
 
@@ -75,7 +75,7 @@ pub async fn run(options: &Options, berth: &Path) -> Result<Sheet, NetworkError>
     let work = measure(options, &rules, &cell, engine.as_ref());
     let outcome = tidily(std::iter::once(&cell).chain(&engine), work).await;
     if let Err(error) = rules.remove().await {
-        tracing::warn!(%error, "placement rules are left behind");
+        tracing::warn!(%error, "cannot remove the benchmark's placement rules");
     }
     outcome
 }
@@ -88,8 +88,8 @@ async fn measure(
 ) -> Result<Sheet, NetworkError> {
     let Options { at, engine_at, outside, seconds, networks, .. } = options;
     let about = format!(
-        "qperf, {seconds} s a test, one after the other; UDP in datagrams of {DATAGRAM} bytes; ports \
-         at {at}; times are those of the program `docker`, its own start included"
+        "qperf, {seconds} s per test, run sequentially; UDP datagrams of {DATAGRAM} bytes; ports \
+         at {at}; times include starting the `docker` client"
     );
     let mut sheet = Sheet::new(BENCH, about);
     let mut cases = Vec::new();

@@ -45,7 +45,9 @@ pub enum PackError {
     Trace(#[from] TraceError),
     #[error(transparent)]
     Engine(#[from] EngineError),
-    #[error("a container VM of {0} and {1} fits no host; name larger ones with --host")]
+    #[error(
+        "a container VM with {0} and {1} does not fit on any host; specify larger hosts with --host"
+    )]
     TooLarge(berth_model::MilliCpus, Bytes),
 }
 
@@ -57,8 +59,9 @@ pub fn run(options: &Options) -> Result<Sheet, PackError> {
         return Err(PackError::TooLarge(large.cpu, large.memory));
     }
     let about = format!(
-        "{} container VMs of the {case} mix on hosts of {} and {}, no overcommit; the shipped \
-         pack strategy through fleet and mirror, {} decisions a command; in memory",
+        "{} container VMs of the {case} mix on hosts with {} and {}, no overcommit; the \
+         production pack strategy on the fleet and the placement index, {} decisions per command; \
+         in memory",
         charges.len(),
         size.cpu,
         size.memory,
@@ -102,12 +105,16 @@ pub fn run(options: &Options) -> Result<Sheet, PackError> {
     sheet.check(case, "all_placed", if all { Ok(detail) } else { Err(detail) });
     let over = over_capacity(online.engine.fleet());
     sheet.check(case, "nothing_over_capacity", none_of(&over, "all hosts recounted"));
-    let detail = format!("{} moves carried out one by one", moved.moves.len());
+    let detail = format!("{} moves replayed in order", moved.moves.len());
     sheet.check(case, "moves_are_legal", none_of(&wrong, detail));
     let invariants = online.engine.fleet().check_invariants();
-    sheet.check(case, "invariants", invariants.map(|()| "when all is placed".to_owned()));
+    sheet.check(
+        case,
+        "invariants",
+        invariants.map(|()| "checked after the last placement".to_owned()),
+    );
     let sound = bound as f64 <= used && bound <= after as u64;
-    let detail = format!("{bound} at least");
+    let detail = format!("the lower bound is {bound}");
     sheet.check(case, "bound_is_not_beaten", if sound { Ok(detail) } else { Err(detail) });
     Ok(sheet)
 }
@@ -212,7 +219,7 @@ impl Online {
         let mut wrong = Vec::new();
         for (turn, made) in plan.moves.iter().enumerate() {
             let Some(vm) = self.vms.get_mut(made.vm).filter(|vm| vm.host == made.from) else {
-                wrong.push(format!("move {turn}: it is not there"));
+                wrong.push(format!("move {turn}: the VM is not on the source host"));
                 continue;
             };
             vm.host = made.to;

@@ -51,9 +51,9 @@ pub struct Options {
 pub enum StorageError {
     #[error(transparent)]
     Docker(#[from] DockerError),
-    #[error("what fio says cannot be read")]
+    #[error("cannot parse the output of fio")]
     Fio(#[source] serde_json::Error),
-    #[error("cannot make a directory in {0}")]
+    #[error("cannot create a directory in {0}")]
     Directory(PathBuf, #[source] std::io::Error),
 }
 
@@ -72,8 +72,8 @@ async fn measure(
     engine: Option<&Docker>,
 ) -> Result<Sheet, StorageError> {
     let about = format!(
-        "fio with direct IO on 256 MiB, {} s a job, one after the other; times are those of the \
-         programs `docker` and `berth`, their own start included; the host in {}",
+        "fio with direct IO on 256 MiB, {} s per job, run sequentially; times include starting \
+         the `docker` and `berth` clients; host jobs run in {}",
         options.seconds,
         options.directory.display()
     );

@@ -80,7 +80,7 @@ fn beyond_loopback_everybody_shows_who_they_are_and_what_is_revoked_opens_nothin
     assert!(join(&again, "machine").expect_success("join again").contains(host));
     let digits = format!("BERTH-1-{}{}", "0".repeat(64), &token[72..]);
     let wrong = ["join", "--token", &digits, "--address", &address, "--directory", "/nowhere"];
-    refused(&berth(&wrong), "not the one that the token names");
+    refused(&berth(&wrong), "does not match the token");
 
     claim("no log holds a secret");
     for secret in [&eyes, &token] {

@@ -55,13 +55,13 @@ fn a_datastore_in_trouble_is_alarmed_and_placed_around_until_it_is_back_or_forgo
 
     claim("one that is gone");
     put(state, None);
-    await_alarm(&cell, Some("no host reaches it: h1, h2 find it gone"));
+    await_alarm(&cell, Some("no host can reach it: h1, h2 report it as gone"));
     docker.ok(&["load", "-i", Cell::image_archive("busybox").to_str().expect("a text path")]);
     assert_ne!(run(&cell, "one"), SHARED);
 
     claim("one that is read-only");
     put(state, Some(read_only.path()));
-    await_alarm(&cell, Some("no host reaches it: h1, h2 find it read-only"));
+    await_alarm(&cell, Some("no host can reach it: h1, h2 report it as read-only"));
     assert_ne!(run(&cell, "two"), SHARED);
 
     claim("one that is back");
@@ -69,13 +69,13 @@ fn a_datastore_in_trouble_is_alarmed_and_placed_around_until_it_is_back_or_forgo
     await_alarm(&cell, None);
     assert_eq!(run(&cell, "three"), SHARED);
     let refused = command_line::run(&cell, 1, &FORGET);
-    assert!(refused.stderr.contains(", which reaches it"), "{refused:?}");
+    assert!(refused.stderr.contains(", which is connected to it"), "{refused:?}");
     docker.ok(&["rm", "-f", "one", "two", "three"]);
     leftovers::await_none(&cell);
 
     claim("one that is gone for good");
     put(state, None);
-    await_alarm(&cell, Some("no host reaches it: h1, h2 find it gone"));
+    await_alarm(&cell, Some("no host can reach it: h1, h2 report it as gone"));
     let refused = command_line::run(&cell, 1, &FORGET);
     assert!(refused.stderr.contains("volume store default"), "{refused:?}");
     command_line::ok(&cell, 1, &["volume-store", "delete", "default", "--endpoint", "default"]);

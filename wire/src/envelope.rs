@@ -20,17 +20,19 @@ const HEADER: usize = 8;
 /// Why stored bytes cannot be used.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum EnvelopeError {
-    #[error("stored record of {0} bytes is too short to be one")]
+    #[error("stored record of {0} bytes is too short")]
     Truncated(usize),
-    #[error("stored record has format {found}, expected {expected}; this is another kind of file")]
+    #[error(
+        "stored record has format {found}, expected {expected}; this is a different kind of file"
+    )]
     WrongFormat { found: u16, expected: u16 },
     #[error(
-        "stored record has version {found} of format {format}, this build reads {minimum} to \
+        "stored record has version {found} of format {format}, but this build reads {minimum} to \
          {maximum}; run the release that wrote it or a newer one"
     )]
     UnknownVersion { format: u16, found: u16, minimum: u16, maximum: u16 },
     #[error(
-        "stored record of format {0} is damaged, its checksum is wrong; restore it from a replica"
+        "stored record of format {0} is damaged (checksum mismatch); restore it from a replica"
     )]
     Damaged(u16),
 }

@@ -19,9 +19,9 @@ const AT_ONCE: usize = 1 << 20;
 /// Why a byte stream is no stream of frames. After any of these the stream is useless.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
-    #[error("frame of {length} bytes is over the link's limit of {limit}")]
+    #[error("frame of {length} bytes exceeds the link's limit of {limit}")]
     TooLong { length: usize, limit: usize },
-    #[error("frame is damaged, its checksum is wrong")]
+    #[error("frame is damaged (checksum mismatch)")]
     Damaged,
 }
 

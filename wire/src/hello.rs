@@ -20,11 +20,11 @@ pub struct Hello {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum HelloError {
     #[error(
-        "no protocol version in common: we speak {our_min} to {our_max}, build {build:?} speaks \
-         {their_min} to {their_max}; upgrade the older side"
+        "no protocol version in common: this build supports {our_min} to {our_max}, build \
+         {build:?} supports {their_min} to {their_max}; upgrade the older side"
     )]
     NoCommonVersion { our_min: u16, our_max: u16, their_min: u16, their_max: u16, build: String },
-    #[error("hello names an empty range of protocol versions, {0} to {1}")]
+    #[error("hello has an empty range of protocol versions, {0} to {1}")]
     EmptyRange(u16, u16),
 }
 

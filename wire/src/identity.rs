@@ -68,15 +68,15 @@ pub struct Peer {
 /// Why a certificate or a URI names no peer of ours.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum IdentityError {
-    #[error("{0:?} is no identity of the form berth://<cell>/<role>/<id>")]
+    #[error("{0:?} is not an identity of the form berth://<cell>/<role>/<id>")]
     Malformed(String),
-    #[error("certificate cannot be parsed")]
+    #[error("cannot parse the certificate")]
     Unreadable,
-    #[error("certificate names no berth:// identity in its subject alternative names")]
+    #[error("certificate has no berth:// identity in its subject alternative names")]
     Missing,
-    #[error("certificate names more than one berth:// identity")]
+    #[error("certificate has more than one berth:// identity")]
     Ambiguous,
-    #[error("peer {peer} belongs to another cell, ours is {ours}")]
+    #[error("peer {peer} belongs to another cell; this cell is {ours}")]
     WrongCell { peer: Identity, ours: String },
     #[error("peer {peer} has a role that is not allowed here")]
     WrongRole { peer: Identity },

@@ -38,7 +38,7 @@ pub enum LinkError {
     Io(#[source] io::Error),
     #[error("handshake failed")]
     Handshake(#[source] io::Error),
-    #[error("tls configuration was refused")]
+    #[error("invalid TLS configuration")]
     Tls(#[source] rustls::Error),
     #[error("peer did not finish its {0} in time")]
     TimedOut(&'static str),
@@ -46,7 +46,7 @@ pub enum LinkError {
     Revoked,
     #[error("peer closed the link before its hello")]
     ClosedEarly,
-    #[error("message of {length} bytes is over the link's limit of {limit}")]
+    #[error("message of {length} bytes exceeds the link's limit of {limit}")]
     TooLong { length: usize, limit: usize },
     #[error(transparent)]
     Identity(#[from] IdentityError),

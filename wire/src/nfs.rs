@@ -29,7 +29,7 @@ fn ask_at(address: SocketAddr, patience: Duration) -> io::Result<()> {
     let mut answer = [0; 12];
     match stream.read_exact(&mut answer) {
         Ok(()) if answer[4..] == ANSWER => Ok(()),
-        Ok(()) => Err(io::Error::other("it serves something else")),
+        Ok(()) => Err(io::Error::other("it is not an NFS server")),
         // The kernel's word for a time that is over.
         Err(error) if error.kind() == ErrorKind::WouldBlock => Err(ErrorKind::TimedOut.into()),
         Err(error) => Err(error),

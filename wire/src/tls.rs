@@ -54,19 +54,22 @@ pub struct TlsFiles {
 /// Why a process has no identity to speak with.
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
-    #[error("cannot read {path}; it must be a PEM file of the cell's authority")]
+    #[error("cannot read {path}; it must be a PEM file from the cell's certificate authority")]
     Unreadable {
         path: PathBuf,
         #[source]
         source: pem::Error,
     },
-    #[error("{path} holds no certificate")]
+    #[error("{path} contains no certificate")]
     Empty { path: PathBuf },
-    #[error("{path} is not the authority of a cell; `berth ca init` makes one")]
+    #[error("{path} is not the certificate authority of a cell; create one with `berth ca init`")]
     NoCell { path: PathBuf },
-    #[error("the authority is not the one that the token names; is that address of this cell?")]
+    #[error(
+        "the server's certificate authority does not match the token; check that the address \
+         belongs to this cell"
+    )]
     OtherAuthority,
-    #[error("{path} names no identity of a cell; issue it with the cell's authority")]
+    #[error("{path} contains no berth identity; issue it with the cell's certificate authority")]
     Identity {
         path: PathBuf,
         #[source]
@@ -79,17 +82,17 @@ pub enum TlsError {
         #[source]
         source: rustls::Error,
     },
-    #[error("certificate {path} and its key do not fit together")]
+    #[error("certificate {path} does not match its key")]
     Refused {
         path: PathBuf,
         #[source]
         source: rustls::Error,
     },
-    #[error("the new certificate is of {0}, which is not this process")]
+    #[error("the new certificate was issued to {0}, not to this process")]
     OtherIdentity(Identity),
     #[error(transparent)]
     Store(#[from] crate::pki::PkiError),
-    #[error("{path} cannot serve as an authority")]
+    #[error("cannot use {path} as a certificate authority")]
     Authority {
         path: PathBuf,
         #[source]

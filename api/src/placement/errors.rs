@@ -359,7 +359,7 @@ mod tests {
         let late = SubmitError::Rejected(Rejection::DeadlinePassed);
         assert_eq!(told(late), (504, "timed-out", None));
         let detail = Problem::from(SubmitError::Unknown).detail;
-        assert!(detail.contains("ask again with the same idempotency key"), "{detail}");
+        assert!(detail.contains("retry with the same idempotency key"), "{detail}");
     }
 
     #[test]

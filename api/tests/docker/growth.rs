@@ -66,7 +66,7 @@ fn a_label_that_cannot_be_obeyed_is_refused() {
             assert_eq!(make(&cell, "data", size, json!({})).await.status, 201);
         }
         for (name, size, options, status, text) in [
-            ("data", "1GB", json!({}), 400, "volumes only grow"),
+            ("data", "1GB", json!({}), 400, "volumes can only grow"),
             ("data", "5GB", json!({}), 409, "quota"),
             ("data", "large", json!({}), 400, "invalid berth.capacity \"large\""),
             ("data", "3GB", json!({"Capacity": "2GB"}), 400, "different sizes"),

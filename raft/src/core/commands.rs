@@ -69,7 +69,7 @@ impl<M: StateMachine> Core<M> {
         let batch = Batch { time_ms: progress.stamped_ms, commands };
         // Refused while too much is uncommitted; the commands wait, and new ones are soon `Full`.
         if let Err(error) = self.node.propose(Vec::new(), batch.encode()) {
-            tracing::debug!(%error, "raft takes no commands now");
+            tracing::debug!(%error, "raft dropped a proposal");
             self.proposals.unpack(pack);
             return false;
         }

@@ -135,7 +135,7 @@ impl<M: StateMachine> Core<M> {
             // It takes no snapshot that it does not stand in, so one is due now.
             self.progress.since_snapshot.entries = self.options.snapshot_every;
         }
-        tracing::info!(index = next.at, voters = ?next.voters, learners = ?next.learners, "group changed");
+        tracing::info!(index = next.at, voters = ?next.voters, learners = ?next.learners, "group membership changed");
         self.enter(next);
         if self.node.raft.state == StateRole::Leader
             && !self.members.now.voters.contains(&self.options.id)
@@ -304,7 +304,7 @@ impl<M: StateMachine> Core<M> {
     fn propose_members(&mut self, next: &Members) {
         let change = self.members.now.change_to(next);
         if let Err(error) = self.node.propose_conf_change(next.encode(), change) {
-            tracing::debug!(%error, "raft takes no change of the group now");
+            tracing::debug!(%error, "raft dropped a membership change");
         }
     }
 

@@ -248,14 +248,16 @@ impl<M: StateMachine> Core<M> {
         match outcome {
             Ok(reason) => {
                 if reason == StopReason::Asked {
-                    tracing::info!(%reason, "raft replica ended");
+                    tracing::info!(%reason, "raft replica stopped");
                 } else {
-                    tracing::error!(%reason, "raft replica ended, this process must not go on");
+                    tracing::error!(%reason, "raft replica stopped; the process must exit");
                 }
                 // Nobody may be waiting.
                 let _ = stopped.send(Some(reason));
             }
-            Err(_) => fatal("raft loop or state machine panicked, see above; the process ends"),
+            Err(_) => {
+                fatal("raft loop or state machine panicked (see above); the process is exiting")
+            }
         }
     }
 
@@ -365,7 +367,7 @@ impl<M: StateMachine> Core<M> {
         let late = now.saturating_duration_since(due);
         if late > 3 * tick {
             self.metrics.loop_stalls.inc();
-            tracing::warn!(late_ms = late.as_millis() as u64, "raft loop came back late");
+            tracing::warn!(late_ms = late.as_millis() as u64, "raft loop stalled");
         }
         self.tick();
         let next = if late > tick {
@@ -437,7 +439,7 @@ impl<M: StateMachine> Core<M> {
                 self.progress.leader = leader;
                 self.progress.may_forward = true;
                 metrics.leader_changes.inc();
-                tracing::info!(id = status.id, leader, term = status.term, "raft has a leader");
+                tracing::info!(id = status.id, leader, term = status.term, "raft leader elected");
             }
             self.machine.role_changed(&status);
         }

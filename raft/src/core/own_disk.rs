@@ -46,8 +46,8 @@ impl<M: StateMachine> Core<M> {
                 id = self.options.id,
                 persisted,
                 committed,
-                "this replica's disk has written nothing for too long, another is to lead; look at \
-                 the disk that its data directory is on"
+                "this replica's disk writes have stalled, so it is transferring leadership; check \
+                 the disk that holds its data directory"
             );
             let voters = self.members.now().voters.clone();
             self.hand_over(&voters);

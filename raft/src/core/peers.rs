@@ -85,7 +85,7 @@ impl<M: StateMachine> Core<M> {
                 self.step(message)
             }
             Err(refused) => {
-                tracing::warn!(from, %refused, "message of a peer was refused");
+                tracing::warn!(from, %refused, "rejected a message from a peer");
                 self.metrics.messages_dropped.inc();
                 Ok(())
             }
@@ -105,8 +105,9 @@ impl<M: StateMachine> Core<M> {
             tracing::warn!(
                 id = self.options.id,
                 told_by = message.from,
-                "this replica began with an empty disk in a group that has a past, and has no vote \
-                 until a leader has told it all; if there is none, start the other schedulers"
+                "this replica started with an empty disk in an existing group and cannot vote \
+                 until a leader has brought it up to date; if there is no leader, start the other \
+                 schedulers"
             );
         }
         self.progress.had_a_disk
@@ -146,13 +147,13 @@ impl<M: StateMachine> Core<M> {
             tracing::error!(
                 id = self.options.id,
                 ahead_s,
-                "this machine's clock is far from those of the other schedulers, whose time is taken \
-                 instead; set it right, with chrony for instance"
+                "this machine's clock is far from the clocks of the other schedulers, so their \
+                 time is used instead; synchronize it, for example with chrony"
             );
         } else if was_wrong && !is_wrong {
             tracing::info!(
                 id = self.options.id,
-                "this machine's clock agrees with the others again"
+                "this machine's clock agrees with the other schedulers again"
             );
         }
     }
@@ -169,7 +170,7 @@ impl<M: StateMachine> Core<M> {
         }
         let from = message.from;
         if let Err(error) = self.node.step(message) {
-            tracing::debug!(from, %error, "raft refused a message");
+            tracing::debug!(from, %error, "raft rejected a message");
         }
         Ok(())
     }

@@ -39,7 +39,7 @@ impl<M: StateMachine> Core<M> {
                 }
             }
             Err(error) => {
-                tracing::warn!(%error, "entries for a follower cannot be read now");
+                tracing::warn!(%error, "cannot read log entries for a follower");
                 self.node.mut_store().fetches.give_up();
             }
         }
@@ -126,7 +126,7 @@ impl<M: StateMachine> Core<M> {
             let to = message.to;
             let is_snapshot = message.get_msg_type() == MessageType::MsgSnapshot;
             let Some(message) = RaftMessage::from_raft(message) else {
-                tracing::debug!(to, "raft's own message does not travel");
+                tracing::debug!(to, "dropped a local raft message that cannot be sent to a peer");
                 continue;
             };
             if is_snapshot {

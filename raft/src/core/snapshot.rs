@@ -48,7 +48,7 @@ impl<M: StateMachine> Core<M> {
                 self.progress.snapshot_task = Some(task);
                 self.progress.since_snapshot = Since::default();
             }
-            Err(error) => tracing::error!(%error, "no thread for a snapshot, trying again later"),
+            Err(error) => tracing::error!(%error, "cannot start a snapshot thread; retrying later"),
         }
     }
 
@@ -68,7 +68,7 @@ impl<M: StateMachine> Core<M> {
             Err(error) => {
                 tracing::error!(
                     error = &error as &dyn std::error::Error,
-                    "snapshot could not be written, the log grows until one can"
+                    "cannot write a snapshot; the log grows until a snapshot succeeds"
                 );
                 self.metrics.snapshots_failed.inc();
                 return;
@@ -128,14 +128,14 @@ impl<M: StateMachine> Core<M> {
                 self.progress.applied >= position.index
             }
             Err(refused) => {
-                tracing::warn!(from, %refused, "snapshot of a peer was refused");
+                tracing::warn!(from, %refused, "rejected a snapshot from a peer");
                 false
             }
         };
         if let Some(unused) = self.progress.incoming.take()
             && let Err(error) = self.snapshots.remove(&unused.path)
         {
-            tracing::warn!(path = %unused.path.display(), %error, "unused snapshot stays");
+            tracing::warn!(path = %unused.path.display(), %error, "cannot remove an unused snapshot");
         }
         // The peer may be gone.
         let _ = accepted.send(known);
@@ -152,7 +152,7 @@ impl<M: StateMachine> Core<M> {
             |detail: String| StopReason::UnusableSnapshot { index: position.index, detail };
         let incoming = self.progress.incoming.take().filter(|i| i.position == position);
         let Some(Incoming { path, header, bytes, .. }) = incoming else {
-            return Err(unusable("its bytes never came".into()).into());
+            return Err(unusable("its data was never received".into()).into());
         };
         self.snapshots.place(&path, position).map_err(|error| unusable(error.to_string()))?;
         self.machine.restore(position.index, &bytes).map_err(unusable)?;

@@ -78,13 +78,15 @@ impl<F: FileSystem + 'static> EngineLog<F> {
         let (secret, written) = match record.as_deref().map(Written::decode) {
             // Its own, should the file beside it have been lost.
             Some(Some(own)) => own,
-            Some(None) => return Err(LogError::Damaged("its own record is not whole".to_owned())),
+            Some(None) => {
+                return Err(LogError::Damaged("its write marker is incomplete".to_owned()));
+            }
             // New, or of a release that kept no record.
             None => (secret, Written::default()),
         };
         if written.batches < synced.batches {
             return Err(LogError::Damaged(format!(
-                "writes {} to {} were on disk and are not in {}",
+                "writes {} to {} were synced but are missing from {}",
                 written.batches + 1,
                 synced.batches,
                 directory.display()
@@ -206,7 +208,7 @@ fn remembered<F: FileSystem>(
             return Ok((secret, written, writer));
         }
         if !bytes.is_empty() {
-            tracing::warn!(path = %path.display(), "unreadable, so it is made anew");
+            tracing::warn!(path = %path.display(), "file is unreadable; recreating it");
         }
         let (secret, written) = (Secret(clock::start_nonce()), Written::default());
         note(&mut writer, written, secret)?;
@@ -226,9 +228,9 @@ impl<F: FileSystem + 'static> LogStore for EngineLog<F> {
         let Some(bytes) = self.engine.get(GROUP, STATE_KEY) else {
             return match self.last_index() {
                 None => Ok(None),
-                Some(last) => {
-                    Err(LogError::Damaged(format!("it has entries up to {last} but no state")))
-                }
+                Some(last) => Err(LogError::Damaged(format!(
+                    "it has entries up to {last} but no state record"
+                ))),
             };
         };
         let state = Durable::decode(&bytes)?;

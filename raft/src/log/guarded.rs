@@ -112,7 +112,7 @@ impl<F: FileSystem> FileSystem for Guarded<F> {
     fn create<P: AsRef<Path>>(&self, path: P) -> io::Result<Self::Handle> {
         let path = path.as_ref();
         if self.ended() {
-            return Err(io::Error::other("the log has ended"));
+            return Err(io::Error::other("the log is closed"));
         }
         Ok(self.guard(path, self.files.create(path)?))
     }
@@ -192,7 +192,7 @@ impl<F: FileSystem> GuardedFile<F> {
         if number(MAGIC) != Some(2) || number(MAGIC + 8).is_none_or(|alignment| alignment == 0) {
             return Ok(());
         }
-        let damage = format!("the head of {} cannot be read", self.path.display());
+        let damage = format!("the header of {} cannot be read", self.path.display());
         Err(self.refuse(damage))
     }
 
@@ -249,7 +249,8 @@ impl<F: FileSystem> GuardedFile<F> {
         Ok((synced > readable).then(|| {
             let path = self.path.display();
             format!(
-                "{path} cannot be read from byte {offset} on: writes {} to {synced} were on disk",
+                "{path} cannot be read from byte {offset} on, although writes {} to {synced} were \
+                 synced",
                 readable + 1
             )
         }))

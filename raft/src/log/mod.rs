@@ -76,15 +76,15 @@ pub enum LogError {
         #[source]
         source: raft_engine::Error,
     },
-    #[error("log's state record cannot be read")]
+    #[error("cannot read the log's state record")]
     Envelope(#[from] EnvelopeError),
-    #[error("log's state record cannot be read")]
+    #[error("cannot read the log's state record")]
     Codec(#[from] CodecError),
-    #[error("log cannot be written since a write failed; the process must end")]
+    #[error("cannot write the log after a failed write; the process must exit")]
     Ended,
     #[error(
-        "log is damaged: {0}; do not delete the file, replace this replica by a new one, as \
-         docs/replicas.md tells under \"A replica's log is damaged\""
+        "log is damaged: {0}; do not delete the file; replace this replica with a new one, see \
+         \"A replica's log is damaged\" in docs/replicas.md"
     )]
     Damaged(String),
 }

@@ -77,13 +77,13 @@ impl Writer {
             match outcome {
                 Ok(Ok(())) => {}
                 Ok(Err(error)) => fatal(&format!(
-                    "raft log cannot be written, the process ends so that nothing is acknowledged \
-                     that is not on disk: {}",
+                    "cannot write the raft log; the process is exiting so that no unsynced write \
+                     is acknowledged: {}",
                     causes(&error)
                 )),
                 Err(_) => fatal(
-                    "raft log's sync failed, the process ends so that nothing is acknowledged that \
-                     is not on disk",
+                    "cannot sync the raft log; the process is exiting so that no unsynced write \
+                     is acknowledged",
                 ),
             }
         })?;

@@ -47,37 +47,36 @@ pub(crate) enum Verdict {
 /// Why members stay as they are. The texts say what to do instead.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Refusal {
-    #[error("replica {0} is not in this group; list the replicas to see who is")]
+    #[error("replica {0} is not in this group; list the replicas to see its members")]
     Unknown(ReplicaId),
     #[error(
-        "replica id {used} was a voter before, and its old disk may still speak for it; ids are \
-         never used again, the next free one is {free}"
+        "replica id {used} belonged to a voter whose disk may still exist; ids are never reused, \
+         the next free id is {free}"
     )]
     Reused { used: ReplicaId, free: ReplicaId },
-    #[error("replica {id} is in this group already, at {address}; choose another id")]
+    #[error("replica {id} is already in this group, at {address}; choose another id")]
     Present { id: ReplicaId, address: SocketAddr },
-    #[error("replica {holder} listens on {address}; give each replica an address of its own")]
+    #[error("replica {holder} already listens on {address}; give each replica its own address")]
     SharedAddress { holder: ReplicaId, address: SocketAddr },
-    #[error(
-        "replica {replica} is still joining; wait until it is a voter, or give it up by removing it"
-    )]
+    #[error("replica {replica} is still joining; wait until it is a voter, or remove it")]
     Joining { replica: ReplicaId },
-    #[error("another change of the group is not complete yet; ask again in a second")]
+    #[error("another membership change is in progress; try again in a second")]
     Underway,
     #[error(
-        "without replica {id} the group has {voters} voters of which {running} run and keep up, and it \
-         needs {needed}; bring a stopped one back, wait for one that is behind, or replace it first"
+        "without replica {id} the group has {voters} voters, of which {running} are running and \
+         up to date, but a quorum needs {needed}; start a stopped replica, wait for a lagging \
+         one, or replace it first"
     )]
     NoQuorum { id: ReplicaId, voters: usize, running: usize, needed: usize },
-    #[error("replica {0} is the last voter; add another before it is removed")]
+    #[error("replica {0} is the last voter; add another before removing it")]
     LastVoter(ReplicaId),
-    #[error("replica {0} has no vote yet and cannot lead; wait until it has caught up")]
+    #[error("replica {0} is not a voter yet and cannot lead; wait until it has caught up")]
     NoVote(ReplicaId),
-    #[error("replica {0} does not run or cannot be reached; choose one that does")]
+    #[error("replica {0} is not running or is unreachable; choose a running replica")]
     NotRunning(ReplicaId),
     #[error(
-        "{address} cannot be reached from replicas that listen on loopback alone; give those \
-         addresses of the network first"
+        "{address} is unreachable from replicas that listen only on loopback; give those replicas \
+         network addresses first"
     )]
     OnlyLoopback { address: SocketAddr },
 }

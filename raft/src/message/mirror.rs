@@ -77,17 +77,17 @@ struct WireSnapshot {
 /// Why a peer's message is not shown to raft-rs.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Refused {
-    #[error("message from {named} came over the link of {link}")]
+    #[error("message from replica {named} arrived on the link of replica {link}")]
     WrongSender { named: u64, link: u64 },
     #[error("message is for replica {0}")]
     WrongReceiver(u64),
     #[error("message has no term")]
     NoTerm,
-    #[error("entries do not follow each other")]
+    #[error("entries are not consecutive")]
     BrokenEntries,
-    #[error("read request without its context")]
+    #[error("read request has no context")]
     EmptyRead,
-    #[error("snapshot message without a snapshot")]
+    #[error("snapshot message has no snapshot")]
     EmptySnapshot,
 }
 

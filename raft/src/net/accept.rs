@@ -30,7 +30,7 @@ pub(super) async fn run(context: Context, listener: TcpListener) {
             Ok((tcp, address)) => {
                 // A peer dials again.
                 let Some(stranger) = strangers.enter(address.ip()) else {
-                    tracing::debug!(%address, "too many connections at once, this one is closed");
+                    tracing::debug!(%address, "too many handshakes in progress; connection closed");
                     continue;
                 };
                 let (context, outsiders) = (context.clone(), outsiders.clone());
@@ -49,21 +49,21 @@ pub(super) async fn run(context: Context, listener: TcpListener) {
                             let known = outsiders.know(&error);
                             let error = &error as &dyn std::error::Error;
                             if known {
-                                tracing::debug!(%address, error, "connection was turned away");
+                                tracing::debug!(%address, error, "connection rejected");
                             } else {
-                                tracing::warn!(%address, error, "connection was turned away");
+                                tracing::warn!(%address, error, "connection rejected");
                             }
                             return;
                         }
                     };
                     if let Err(error) = served {
                         let error = &error as &dyn std::error::Error;
-                        tracing::debug!(%address, error, "link of a replica ended");
+                        tracing::debug!(%address, error, "link from a replica closed");
                     }
                 });
             }
             Err(error) => {
-                tracing::warn!(%error, "raft listener cannot accept");
+                tracing::warn!(%error, "cannot accept a raft connection");
                 sleep(REST).await;
             }
         }

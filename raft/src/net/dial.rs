@@ -31,7 +31,7 @@ pub(super) async fn run(context: Context, mut queue: PeerQueue) {
         };
         match opened {
             Ok((ends, protocol)) => {
-                tracing::info!(id = context.id, peer, "linked to a replica");
+                tracing::info!(id = context.id, peer, "connected to a replica");
                 (backoff, told) = (BACKOFF_FIRST, false);
                 // What still lies there was meant for the link before.
                 while queue.queue.try_recv().is_ok() {}
@@ -43,13 +43,20 @@ pub(super) async fn run(context: Context, mut queue: PeerQueue) {
                 queue.connected.store(false, Ordering::Release);
                 context.metrics.peers_connected.dec();
                 let _ = context.inbox.push(Input::LinkDown(peer));
-                tracing::info!(id = context.id, peer, %error, "link to a replica ended");
+                tracing::info!(id = context.id, peer, %error, "link to a replica closed");
             }
-            Err(error) if told => tracing::debug!(id = context.id, peer, %error, "no link yet"),
+            Err(error) if told => {
+                tracing::debug!(id = context.id, peer, %error, "still cannot connect to a replica")
+            }
             Err(error) => {
                 told = true;
                 let error = &error as &dyn std::error::Error;
-                tracing::warn!(id = context.id, peer, error, "no link to a replica, trying on");
+                tracing::warn!(
+                    id = context.id,
+                    peer,
+                    error,
+                    "cannot connect to a replica; retrying"
+                );
             }
         }
         tokio::select! {
@@ -118,7 +125,7 @@ async fn carry(
             Ok(Ok(())) => {}
             // Not the link's fault, and never raft's: entries are bounded far below the limit.
             Ok(Err(LinkError::TooLong { length, limit })) => {
-                tracing::error!(length, limit, "messages to a replica are too long for a frame");
+                tracing::error!(length, limit, "messages to a replica exceed the frame size limit");
                 return LinkError::TooLong { length, limit }.into();
             }
             Ok(Err(error)) => return error.into(),

@@ -67,29 +67,29 @@ pub(crate) struct Context {
 pub(crate) enum PeerError {
     #[error(transparent)]
     Link(#[from] LinkError),
-    #[error("{0} is not the replica that was expected; its certificate must carry its replica id")]
+    #[error("{0} is not the expected replica; its certificate must contain its replica id")]
     WrongPeer(Identity),
-    #[error("replica {named} spoke over the link of {identity}")]
+    #[error("replica {named} sent a message on the link of {identity}")]
     NotItself { named: ReplicaId, identity: Identity },
-    #[error("replica {0} is not in our group; add it before it calls")]
+    #[error("replica {0} is not in this group; add it first")]
     Stranger(ReplicaId),
-    #[error("replica {0} was removed from our group and has been told so")]
+    #[error("replica {0} was removed from this group and has been notified")]
     Removed(ReplicaId),
     #[error("this replica was removed from its group")]
     WeAreRemoved,
-    #[error("chunk of a snapshot was damaged on its way")]
+    #[error("a snapshot chunk was damaged in transit")]
     DamagedChunk,
-    #[error("link was silent for too long")]
+    #[error("link timed out")]
     Silent,
     #[error("link was closed")]
     Closed,
-    #[error("snapshot could not be handed over")]
+    #[error("cannot pass the snapshot to the raft loop")]
     Snapshot(#[from] crate::snapshots::SnapshotError),
-    #[error("snapshot file failed")]
+    #[error("cannot access the snapshot file")]
     File(#[source] io::Error),
-    #[error("snapshot is not the one that was offered")]
+    #[error("snapshot does not match its offer")]
     WrongSnapshot,
-    #[error("replica is ending")]
+    #[error("replica is stopping")]
     Ending,
 }
 

@@ -65,7 +65,7 @@ pub(super) async fn send_all(context: Context, mut queue: UnboundedReceiver<Send
                 Ok(()) => snapshot.delivered(),
                 Err(error) => {
                     let error = &error as &dyn std::error::Error;
-                    tracing::warn!(peer = snapshot.to, error, "snapshot was not delivered");
+                    tracing::warn!(peer = snapshot.to, error, "cannot deliver a snapshot");
                 }
             }
         });

@@ -56,7 +56,7 @@ pub(super) async fn run(
         };
         match seen {
             Ok(seen) => last = seen,
-            Err(panic) => tracing::error!(%panic, "a look after the backups ended early"),
+            Err(panic) => tracing::error!(%panic, "the backup task panicked"),
         }
         tell_age(&metrics, last, clock::wall());
         tokio::time::sleep(LOOK).await;
@@ -88,7 +88,7 @@ fn look(
     if let Err(error) = tend(options, cell, turn, fleet, metrics, now) {
         metrics.failed.inc();
         let directory = directory.display();
-        tracing::error!(%error, %directory, "backup was not written, trying again soon");
+        tracing::error!(%error, %directory, "cannot write the backup; retrying shortly");
     }
     list(directory, cell).map_or(before, |kept| newest(&kept, now))
 }
@@ -150,7 +150,7 @@ fn remove(directory: &Path, name: &str, kind: &str) -> bool {
         }
         // Another replica was faster.
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-        Err(error) => tracing::warn!(%error, name, "{kind} backup stays"),
+        Err(error) => tracing::warn!(%error, name, "cannot remove {kind} backup"),
     }
     false
 }

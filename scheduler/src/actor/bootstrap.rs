@@ -31,7 +31,7 @@ pub(super) async fn run(
         if leads {
             match proposer.propose(Principal::Scheduler(id), command.clone()).await {
                 Ok(_) => return,
-                Err(error) => tracing::warn!(%error, "cell could not be set up, trying again"),
+                Err(error) => tracing::warn!(%error, "cannot bootstrap the cell; retrying"),
             }
             tokio::time::sleep(RETRY).await;
             continue;

@@ -31,7 +31,7 @@ pub(super) async fn run(
         let free = match tokio::task::spawn_blocking(move || probe(&path)).await {
             Ok(Ok(free)) => free,
             Ok(Err(error)) => {
-                tracing::warn!(%error, directory = %directory.display(), "free space is not known");
+                tracing::warn!(%error, directory = %directory.display(), "cannot read the free disk space");
                 continue;
             }
             Err(_) => return,
@@ -46,10 +46,10 @@ pub(super) async fn run(
             if low {
                 tracing::error!(
                     %directory, free, low_water,
-                    "disk space is low: new wishes of clients are refused until there is more"
+                    "disk space is low: client requests that do not free space are rejected"
                 );
             } else {
-                tracing::info!(%directory, free, "there is disk space again: wishes are taken");
+                tracing::info!(%directory, free, "disk space has recovered: client requests are accepted again");
             }
         }
     }

@@ -11,11 +11,11 @@ const HOST_VARIABLE: &str = "BERTH_FENCE_HOST";
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum FenceError {
-    #[error("`{program}` cannot be run: {reason}")]
+    #[error("cannot run `{program}`: {reason}")]
     NotRun { program: String, reason: std::io::Error },
-    #[error("`{program}` ended with {status}: {last_words}")]
+    #[error("`{program}` failed with {status}: {last_words}")]
     Failed { program: String, status: ExitStatus, last_words: String },
-    #[error("`{program}` did not end within {LIMIT:?}")]
+    #[error("`{program}` timed out after {} s", LIMIT.as_secs())]
     TooSlow { program: String },
 }
 
@@ -53,7 +53,7 @@ mod tests {
     async fn only_a_program_that_succeeds_has_switched_its_host_off() {
         assert_eq!(check(&["sh", "-c", "test $BERTH_FENCE_HOST = h7"]).await, Ok(()));
         let refused = check(&["sh", "-c", "echo no route >&2; exit 3", "secret"]).await;
-        assert_eq!(refused.unwrap_err(), "`sh` ended with exit status: 3: no route");
-        assert!(check(&["no-such-program"]).await.unwrap_err().contains("cannot be run"));
+        assert_eq!(refused.unwrap_err(), "`sh` failed with exit status: 3: no route");
+        assert!(check(&["no-such-program"]).await.unwrap_err().contains("cannot run"));
     }
 }

@@ -64,16 +64,16 @@ pub enum SubmitError {
     #[error("the cell has no leader at the moment; try again")]
     NoLeader,
     #[error(
-        "the command was sent, but its fate is unknown; ask again with the same idempotency key"
+        "the command was sent, but its outcome is unknown; retry with the same idempotency key"
     )]
     Unknown,
-    #[error("the command is larger than the log takes; make it smaller")]
+    #[error("the command exceeds the size limit of the log; make it smaller")]
     TooLarge,
-    #[error("this scheduler is shutting down; ask another")]
+    #[error("this scheduler is shutting down; try another scheduler")]
     Stopped,
     #[error(
-        "the schedulers' disk is nearly full, so only what frees space is taken; the operator must \
-         make room in their data directories"
+        "the schedulers' disk is nearly full, so only requests that free space are accepted; free \
+         up space in the schedulers' data directories"
     )]
     LowSpace,
 }
@@ -98,13 +98,13 @@ pub struct Reading {
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReadError {
-    #[error("too many reads wait; try again in a second")]
+    #[error("too many reads are pending; try again in a second")]
     Full,
     #[error("the cell has no leader at the moment; try again, or read with consistency=stale")]
     NoLeader,
     #[error("the read was not confirmed in time; try again, or read with consistency=stale")]
     TimedOut,
-    #[error("this scheduler is shutting down; ask another")]
+    #[error("this scheduler is shutting down; try another scheduler")]
     Stopped,
 }
 

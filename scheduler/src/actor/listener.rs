@@ -39,7 +39,7 @@ enum Turned {
     TimedOut,
     #[error("peer's first message was not a registration")]
     NotARegistration,
-    #[error("id `{0}` in the certificate is not a host id; issue one for host-…")]
+    #[error("the certificate's id `{0}` is not a host id; issue a certificate for host-…")]
     NotAHost(String),
 }
 
@@ -50,13 +50,13 @@ pub(super) async fn run(listener: TcpListener, door: Door, arbiters: Vec<Arbiter
         let (tcp, peer) = match listener.accept().await {
             Ok(accepted) => accepted,
             Err(error) => {
-                tracing::warn!(%error, "node connection could not be accepted");
+                tracing::warn!(%error, "cannot accept a node connection");
                 tokio::time::sleep(ACCEPT_PAUSE).await;
                 continue;
             }
         };
         let Some(stranger) = strangers.enter(peer.ip()) else {
-            tracing::warn!(%peer, "too many nodes dial in at once, connection dropped");
+            tracing::warn!(%peer, "too many node handshakes in progress; connection dropped");
             door.around.metrics.handshakes_failed.inc();
             continue;
         };
@@ -66,7 +66,7 @@ pub(super) async fn run(listener: TcpListener, door: Door, arbiters: Vec<Arbiter
         let spawned = arbiter.spawn(async move {
             if let Err(error) = welcome(tcp, &door).await {
                 door.around.metrics.handshakes_failed.inc();
-                tracing::warn!(%peer, %error, cause = ?error, "node was turned away");
+                tracing::warn!(%peer, %error, cause = ?error, "node connection rejected");
             }
             drop(stranger);
         });

@@ -177,12 +177,14 @@ impl StateMachine for SchedulerMachine {
         self.pace.bytes = self.pace.bytes.saturating_add(command.len());
         let command = match format::decode_command(command) {
             Ok(command) => command,
-            Err(error) => give_up(format!("command at index {index} cannot be read: {error}")),
+            Err(error) => give_up(format!("cannot decode the command at index {index}: {error}")),
         };
         let began = clock::now();
         let answer = self.state.apply(index, Timestamp(time_ms), command);
         if let Err(error) = self.state.check_readable() {
-            give_up(format!("after the command at index {index} this build cannot go on: {error}"));
+            give_up(format!(
+                "this build cannot continue after the command at index {index}: {error}"
+            ));
         }
         self.metrics.apply_seconds.observe(began.elapsed().as_secs_f64());
         self.fresh = true;
@@ -256,6 +258,6 @@ mod tests {
         };
         let reason = catch_unwind(AssertUnwindSafe(apply)).unwrap_err();
         let reason = reason.downcast::<String>().unwrap();
-        assert!(reason.contains("run the release that it was upgraded to"), "{reason}");
+        assert!(reason.contains("run the release that the cell was upgraded to"), "{reason}");
     }
 }

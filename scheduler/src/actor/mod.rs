@@ -63,7 +63,7 @@ struct EndsTheProcess;
 impl Drop for EndsTheProcess {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            tracing::error!("an actor panicked; this scheduler ends");
+            tracing::error!("an actor panicked; the scheduler is exiting");
             std::process::abort();
         }
     }

@@ -121,7 +121,7 @@ impl MoverLoop {
             Ok(Done { index, .. }) => {
                 for one in moves {
                     let (container, to, manner) = (one.container, one.to, one.manner.name());
-                    tracing::info!(%container, %to, manner, cause, why, "a migration begins");
+                    tracing::info!(%container, %to, manner, cause, why, "migration started");
                 }
                 let mut applied = self.published.applied.clone();
                 // If it lags, the next plan proposes the same again, and is refused.
@@ -129,7 +129,7 @@ impl MoverLoop {
                 true
             }
             Err(error) => {
-                tracing::warn!(?moves, cause, %error, "a migration did not begin; planning anew");
+                tracing::warn!(?moves, cause, %error, "cannot start a migration; replanning");
                 false
             }
         }
@@ -149,7 +149,7 @@ impl MoverLoop {
                 tracing::info!(%number, %container, %from, %to, total_ms, downtime_ms, "migrated");
             }
             Outcome::Failed { why } | Outcome::Cancelled { why } => {
-                tracing::warn!(%number, %container, %from, %to, %why, "a migration was given up");
+                tracing::warn!(%number, %container, %from, %to, %why, "migration failed or was cancelled");
             }
         }
     }

@@ -158,12 +158,12 @@ impl PlannerActor {
                 self.count_placements(items, since, &answers)
             }
             Ok(Done { change, .. }) => {
-                tracing::error!(?change, "a plan was answered by something else");
+                tracing::error!(?change, "unexpected response to a placement plan");
                 self.planner.settle(number, &Outcome::Lost, &fleet, now);
                 false
             }
             Err(error) => {
-                tracing::warn!(%error, "plan was not committed, planning anew");
+                tracing::warn!(%error, "cannot commit a placement plan; replanning");
                 self.planner.settle(number, &Outcome::Lost, &fleet, now);
                 false
             }
@@ -198,18 +198,18 @@ impl PlannerActor {
         for ((item, since), answer) in items.iter().zip(since).zip(answers) {
             let outcome = match (&item.decision, answer) {
                 (_, Err(rejection)) => {
-                    tracing::debug!(container = %item.container, %rejection, "decision refused");
+                    tracing::debug!(container = %item.container, %rejection, "placement decision rejected");
                     "rejected"
                 }
                 (Decision::Datastore(_), Ok(_)) => "datastore",
                 (Decision::Host { .. } | Decision::Bound { .. }, Ok(_)) => "host",
                 (Decision::Displace { host, victims }, Ok(_)) => {
                     let (container, victims) = (item.container, victims.len());
-                    tracing::info!(%container, %host, victims, "others are to give way");
+                    tracing::info!(%container, %host, victims, "preempting lower-priority workloads");
                     "displace"
                 }
                 (Decision::Nowhere(explanation), Ok(_)) => {
-                    tracing::info!(container = %item.container, %explanation, "no place found");
+                    tracing::info!(container = %item.container, %explanation, "no placement found");
                     "nowhere"
                 }
             };

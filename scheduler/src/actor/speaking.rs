@@ -30,7 +30,7 @@ pub(super) async fn run(
         if let Some(body) = next(id, speaker, &fleet, replicas, leads) {
             let what = body.name();
             if let Err(error) = proposer.propose(Principal::Scheduler(id), body).await {
-                tracing::debug!(%error, what, "not committed, trying again");
+                tracing::debug!(%error, what, "cannot commit replica info; retrying");
                 tokio::time::sleep(RETRY).await;
                 continue;
             }

@@ -37,13 +37,13 @@ const SESSION_ARBITERS: usize = 2;
 pub enum StartError {
     #[error(transparent)]
     Options(#[from] OptionsError),
-    #[error("certificate is for role {0}, a scheduler needs one for role scheduler")]
+    #[error("the certificate has role {0}; a scheduler needs a certificate with role scheduler")]
     NotAScheduler(Role),
-    #[error("certificate names the cell `{0}`, which is not a cell id; issue one for cell-…")]
+    #[error("the certificate's cell `{0}` is not a cell id; issue a certificate for cell-…")]
     NotACell(String),
-    #[error("nodes listener cannot use {address}; free the port or set another")]
+    #[error("cannot listen for nodes on {address}; free the port or configure another address")]
     Listen { address: SocketAddr, source: std::io::Error },
-    #[error("metrics cannot be registered")]
+    #[error("cannot register metrics")]
     Metrics(#[source] Box<dyn std::error::Error + Send + Sync>),
     #[error(transparent)]
     Raft(#[from] berth_raft::StartError),

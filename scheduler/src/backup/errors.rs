@@ -5,18 +5,18 @@ use berth_wire::envelope::EnvelopeError;
 
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
-    #[error("it is no backup of berth; name a file that `berth backup` wrote")]
+    #[error("the file is not a berth backup; specify a file written by `berth backup`")]
     Other,
-    #[error("it ends in the middle, after byte {at}: it was cut off; take an older backup")]
+    #[error("the backup is truncated after byte {at}; use an older backup")]
     Truncated { at: u64 },
-    #[error("what stands at byte {at} is damaged; take another copy, or an older backup")]
+    #[error("the backup is damaged at byte {at}; use another copy or an older backup")]
     Damaged { at: u64 },
-    #[error("the backup ends at byte {at}, but the file goes on; take another copy")]
+    #[error("the file has extra data after the end of the backup at byte {at}; use another copy")]
     Longer { at: u64 },
-    #[error("it is of a release that this build does not read")]
+    #[error("the backup was written by a release that this build cannot read")]
     Envelope(#[source] EnvelopeError),
-    #[error("the fleet in it cannot be read")]
+    #[error("cannot decode the cell state in the backup")]
     Format(#[from] FormatError),
-    #[error("it cannot be read")]
+    #[error("cannot read the backup")]
     Io(#[from] std::io::Error),
 }

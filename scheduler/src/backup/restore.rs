@@ -31,11 +31,11 @@ pub struct Begun {
 pub enum RestoreError {
     #[error(transparent)]
     Files(#[from] FoundingError),
-    #[error("this build cannot go on from the command at index {index}")]
+    #[error("this build cannot continue from the command at index {index}")]
     Unreadable { index: u64, source: FormatError },
-    #[error("the replica's files hold no cell; restore a backup instead")]
+    #[error("the replica's files contain no cell; restore a backup instead")]
     NoCell,
-    #[error("the group has one replica, and its files are whole: start it, nothing is lost")]
+    #[error("the group has a single replica and its files are intact; start it, no data is lost")]
     Alone,
 }
 

@@ -81,7 +81,7 @@ fn settings_out_of_range_are_refused_by_name() {
     assert_eq!(Settings::default().validate(), Ok(()));
     let settings = Settings { target: 200_000, ..Settings::default() };
     let error = settings.validate().map_err(|error| error.to_string());
-    let text = "balancing setting target is 200000: give a value from 0 to 100000";
+    let text = "balancing setting target is 200000; it must be between 0 and 100000";
     assert_eq!(error, Err(text.to_owned()));
 }
 

@@ -77,22 +77,22 @@ impl fmt::Display for Shortfall {
                 }
                 write!(
                     f,
-                    " would leave {vms} vm(s) without a place, {missing} in all; \
-                     first vm {vm}, which needs {needs}"
+                    " would leave {vms} VM(s) without a host, {missing} in total; the first is VM \
+                     {vm}, which needs {needs}"
                 )
             }
             Self::Percentage { dimension, kept_percent, total, kept, free, wanted } => write!(
                 f,
-                "{kept_percent} percent of the cluster's {dimension} is kept for failover, \
-                 {kept} of {total}: {free} is free beyond that, {wanted} was asked for"
+                "{kept_percent} percent of the cluster's {dimension} is reserved for failover \
+                 ({kept} of {total}): {free} is available, {wanted} was requested"
             ),
             Self::Slots { hosts, kept, size, total, used } => write!(
                 f,
-                "{kept} of {total} slots of {size} are kept for the failure of the {hosts} \
-                 largest host(s): {used} slots would be taken"
+                "{kept} of {total} slots of {size} are reserved for the failure of the {hosts} \
+                 largest host(s): {used} slots would be in use"
             ),
             Self::Dedicated { slot } => {
-                write!(f, "host {slot} is kept for failover and takes only restarts")
+                write!(f, "host {slot} is reserved for failover and accepts only restarts")
             }
         }
     }

@@ -66,7 +66,7 @@ pub(super) fn id_taken(what: &str, id: &impl ToString) -> Rejection {
     Rejection::Invalid {
         what: what.to_owned(),
         value: id.to_string(),
-        rule: "it is in use; draw another".to_owned(),
+        rule: "it is in use; generate another".to_owned(),
     }
 }
 
@@ -109,10 +109,9 @@ pub(super) fn check_policy(policy: &ClusterPolicy) -> Result<(), Rejection> {
         return Err(Rejection::Invalid {
             what: "cpu model".to_owned(),
             value: model.chars().take(80).collect(),
-            rule:
-                "1 to 64 letters, digits, `_`, `-` and `.`; flags such as `,+ssbd` or `,-avx` may \
-                   follow, up to 512 characters in all"
-                    .to_owned(),
+            rule: "must be 1 to 64 letters, digits, `_`, `-` and `.`; flags such as `,+ssbd` or \
+                 `,-avx` may follow, up to 512 characters in total"
+                .to_owned(),
         });
     }
     Ok(())
@@ -123,7 +122,7 @@ fn check_admission(admission: &Admission) -> Result<(), Rejection> {
         if (1..=max).contains(&value) {
             return Ok(());
         }
-        let rule = format!("1 to {max}");
+        let rule = format!("must be between 1 and {max}");
         Err(Rejection::Invalid { what: what.to_owned(), value: value.to_string(), rule })
     };
     match admission {
@@ -132,17 +131,19 @@ fn check_admission(admission: &Admission) -> Result<(), Rejection> {
             count("number of host failures", *failures, 2)
         }
         Admission::Percentage { cpu, memory } => {
-            check_permille("share of cpu that is kept", *cpu, 1..=900)?;
-            check_permille("share of memory that is kept", *memory, 1..=900)
+            check_permille("share of cpu reserved for failover", *cpu, 1..=900)?;
+            check_permille("share of memory reserved for failover", *memory, 1..=900)
         }
-        Admission::FailoverHosts { hosts } if hosts.is_empty() => Err(zero("failover hosts")),
+        Admission::FailoverHosts { hosts } if hosts.is_empty() => {
+            Err(zero("number of failover hosts"))
+        }
         Admission::FailoverHosts { .. } => Ok(()),
         Admission::Slots { cpu, memory, failures } => {
             if *cpu == MilliCpus::ZERO {
-                return Err(zero("cpu of a slot"));
+                return Err(zero("slot cpu"));
             }
             if *memory == Bytes::ZERO {
-                return Err(zero("memory of a slot"));
+                return Err(zero("slot memory"));
             }
             count("number of host failures", *failures, 4)
         }
@@ -160,7 +161,7 @@ fn check_permille(
     Err(Rejection::Invalid {
         what: what.to_owned(),
         value: value.0.to_string(),
-        rule: format!("thousandths from {} to {}", range.start(), range.end()),
+        rule: format!("must be between {} and {} thousandths", range.start(), range.end()),
     })
 }
 
@@ -181,6 +182,6 @@ fn zero(what: &str) -> Rejection {
     Rejection::Invalid {
         what: what.to_owned(),
         value: "0".to_owned(),
-        rule: "more than zero".to_owned(),
+        rule: "must be greater than zero".to_owned(),
     }
 }

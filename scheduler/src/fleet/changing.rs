@@ -195,21 +195,21 @@ fn check_machine(machine: Bytes, held: &Demand, asked: &Demand) -> Result<(), Re
     if asked.memory_class() > machine {
         let most = machine.saturating_sub(guest_overhead(machine));
         let rule = format!(
-            "up to {most}, for its machine has {machine} and the guest's kernel needs the rest; stop \
-             it first"
+            "must be at most {most}, because the VM has {machine} and the guest kernel needs the \
+             rest; stop it first"
         );
         return refuse("memory", asked.memory.to_string(), rule);
     }
     if asked.vcpus() != held.vcpus() {
         let rule = format!(
-            "more than {} and up to {} CPUs; stop it first",
+            "must be more than {} and at most {} CPUs; stop it first",
             held.vcpus() - 1,
             held.vcpus()
         );
         return refuse("cpu", asked.cpu.to_string(), rule);
     }
     if asked.memory_reservation != held.memory_reservation {
-        let rule = "as it was when it started; stop it first".to_owned();
+        let rule = "cannot be changed while it runs; stop it first".to_owned();
         return refuse("memory reservation", asked.memory_reservation.to_string(), rule);
     }
     Ok(())
@@ -278,7 +278,7 @@ mod tests {
         assert!(update(&mut cell, cpu(1400)).unwrap_err().to_string().contains("stop it first"));
         // A machine of 1 GiB, less what its kernel needs.
         let refused = update(&mut cell, memory(1000)).unwrap_err().to_string();
-        assert!(refused.contains("up to 968 MiB, for its machine has 1 GiB"), "{refused}");
+        assert!(refused.contains("at most 968 MiB, because the VM has 1 GiB"), "{refused}");
         update(&mut cell, memory(968)).unwrap();
         let reserved =
             ContainerUpdate { memory_reservation: Some(Bytes::mib(10)), ..Default::default() };

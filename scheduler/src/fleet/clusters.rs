@@ -203,7 +203,7 @@ impl Fleet {
                 return Err(Rejection::Invalid {
                     what: "failover host".to_owned(),
                     value: host.to_string(),
-                    rule: "a host of the cluster".to_owned(),
+                    rule: "must be a host of the cluster".to_owned(),
                 });
             }
         }

@@ -92,14 +92,15 @@ impl Fleet {
             return Err(Rejection::Invalid {
                 what: "disk demand".to_owned(),
                 value: "0".to_owned(),
-                rule: "more than zero".to_owned(),
+                rule: "must be greater than zero".to_owned(),
             });
         }
         if !demand.disks.is_empty() {
             return Err(Rejection::Invalid {
                 what: "number of disks".to_owned(),
                 value: demand.disks.len().to_string(),
-                rule: "none beside the delta; give it volumes".to_owned(),
+                rule: "a container VM has no disks other than its delta disk; use volumes"
+                    .to_owned(),
             });
         }
         self.check_demand(demand)

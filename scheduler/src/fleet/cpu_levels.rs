@@ -75,7 +75,7 @@ impl Fleet {
         };
         let (name, own) = (&host.facts.name, host.facts.cpu_level().unwrap_or_default());
         let rule =
-            format!("host {name} has only {own}; choose that level, or drain the host first");
+            format!("host {name} supports only {own}; choose that level, or drain the host first");
         Err(invalid("cpu model", &cluster.policy.cpu_model, &rule))
     }
 
@@ -111,8 +111,8 @@ fn mismatch(cluster: &Cluster, host: &HostFacts) -> Option<String> {
     let flags = split_flags(&cluster.policy.cpu_model).1;
     (own < level).then(|| {
         format!(
-            "its CPU is {own} and cluster {name} gives its guests {level}; move the host to another \
-             cluster, or run `berth policy set {name} --cpu-model {own}{flags}`"
+            "its CPU is {own}, but cluster {name} runs guests at {level}; move the host to \
+             another cluster, or run `berth policy set {name} --cpu-model {own}{flags}`"
         )
     })
 }
@@ -210,13 +210,13 @@ mod tests {
         let mut cell = cell(&[V3]);
         cell.run(1, 1);
         let refused = join(&mut cell, 2, V2).unwrap_err().to_string();
-        assert!(refused.contains("its CPU is x86-64-v2 and cluster"), "{refused}");
+        assert!(refused.contains("its CPU is x86-64-v2, but cluster"), "{refused}");
         assert!(refused.ends_with("--cpu-model x86-64-v2`"), "{refused}");
         assert_eq!(level(&cell), Some(V3));
         set_model(&mut cell, "x86-64-v2").unwrap();
         join(&mut cell, 2, V2).unwrap();
         let refused = set_model(&mut cell, "x86-64-v3").unwrap_err().to_string();
-        assert!(refused.contains("host host-2 has only x86-64-v2"), "{refused}");
+        assert!(refused.contains("host host-2 supports only x86-64-v2"), "{refused}");
     }
 
     #[test]

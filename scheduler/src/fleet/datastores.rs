@@ -51,10 +51,10 @@ impl Fleet {
         let found = troubles.get(datastore.name.as_str()).map(told);
         if datastore.hosts.is_empty() {
             let found = found.map_or_else(String::new, |found| format!(": {found}"));
-            return Some(format!("no host reaches it{found}"));
+            return Some(format!("no host can reach it{found}"));
         }
         let is_broken = self.locks_of(datastore).are_broken();
-        let locks = is_broken.then(|| "its locks do not hold across hosts".to_owned());
+        let locks = is_broken.then(|| "its locks do not work across hosts".to_owned());
         let alarms: Vec<String> =
             [found, locks, self.space_alarm(datastore)].into_iter().flatten().collect();
         (!alarms.is_empty()).then(|| alarms.join("; "))
@@ -80,10 +80,10 @@ impl Fleet {
         let Datastore { capacity, free, charged, .. } = datastore;
         if free.0 < capacity.0 / 10 {
             let left = u128::from(free.0) * 100 / u128::from(capacity.0);
-            return Some(format!("{left} % of its space is left"));
+            return Some(format!("{left} % of its space is free"));
         }
         let limit = self.limit_by_policy(datastore);
-        (*charged > limit).then(|| format!("{charged} are promised, {limit} may be"))
+        (*charged > limit).then(|| format!("{charged} is allocated, above the limit of {limit}"))
     }
 
     /// Whether the host makes new disks on a datastore that it reaches: not where it finds it slow.
@@ -164,7 +164,7 @@ impl Fleet {
     fn needs_datastore(&self, datastore: &Datastore) -> Option<String> {
         let id = datastore.id;
         if let Some(host) = datastore.hosts.iter().find_map(|id| self.host(*id)) {
-            return Some(format!("host {}, which reaches it", host.facts.name));
+            return Some(format!("host {}, which is connected to it", host.facts.name));
         }
         if let Some(vm) = self.containers().find(|vm| needs(vm, id)) {
             return Some(format!("container VM {}", vm.name));
@@ -181,7 +181,7 @@ impl Fleet {
         }
         let mut images = self.images.values().filter(|image| !image.removed);
         if let Some(image) = images.find(|image| image.datastores.iter().eq([&id])) {
-            return Some(format!("image {}, which no other datastore has", image.id.short()));
+            return Some(format!("image {}, which is on no other datastore", image.id.short()));
         }
         let named = self.volume_stores.iter().find(|(_, store)| match &store.place {
             StorePlace::Datastore { datastore, .. } => *datastore == id,
@@ -289,9 +289,9 @@ fn told(found: &BTreeMap<DatastoreTrouble, BTreeSet<&str>>) -> String {
         let named: Vec<&str> = hosts.iter().copied().take(NAMED_MAX).collect();
         let named = named.join(", ");
         match hosts.len() {
-            ..=1 => format!("{named} finds it {trouble}"),
-            2..=NAMED_MAX => format!("{named} find it {trouble}"),
-            many => format!("{named} and {} more find it {trouble}", many - NAMED_MAX),
+            ..=1 => format!("{named} reports it as {trouble}"),
+            2..=NAMED_MAX => format!("{named} report it as {trouble}"),
+            many => format!("{named} and {} more report it as {trouble}", many - NAMED_MAX),
         }
     });
     told.collect::<Vec<String>>().join("; ")

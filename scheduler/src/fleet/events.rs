@@ -15,7 +15,10 @@ pub(super) const EVENTS_MAX: usize = 65_536;
 
 /// Events that were asked for are gone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("events up to index {oldest} are gone; list the objects anew and watch from there")]
+#[error(
+    "events up to index {oldest} have been compacted; list the objects again and watch from that \
+     revision"
+)]
 pub struct Compacted {
     /// The first index after which all events are there.
     pub oldest: u64,

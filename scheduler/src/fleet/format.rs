@@ -23,11 +23,11 @@ pub enum FormatError {
     #[error(transparent)]
     Codec(#[from] CodecError),
     #[error(
-        "the cell is at feature level {found}, this build reads up to {newest}; run the release \
-         that it was upgraded to"
+        "the cell is at feature level {found}, but this build supports only up to {newest}; run \
+         the release that the cell was upgraded to"
     )]
     FeatureLevel { found: FeatureLevel, newest: FeatureLevel },
-    #[error("snapshot contradicts itself: {0}")]
+    #[error("snapshot is inconsistent: {0}")]
     Contradiction(String),
 }
 

@@ -154,7 +154,7 @@ impl Fleet {
         let cluster = self.cluster(host.cluster);
         let kept = cluster.and_then(|cluster| kept_hosts(&cluster.policy.admission));
         if kept.is_some_and(|kept| kept.contains(&id)) {
-            let by = "the cluster's policy, which keeps it for failover".to_owned();
+            let by = "the cluster's policy, which reserves it for failover".to_owned();
             return Err(Rejection::InUse { what, by });
         }
         self.datastores_seen(at, id, &host.facts.datastores, &BTreeMap::new());

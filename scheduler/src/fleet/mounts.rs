@@ -96,7 +96,7 @@ impl Fleet {
         }
         let disks = spec.demand.disks.len();
         if disks > Demand::DISKS_MAX {
-            let rule = format!("at most {} that are disks", Demand::DISKS_MAX);
+            let rule = format!("at most {} disk volumes are allowed", Demand::DISKS_MAX);
             return Err(invalid("number of volumes", &disks.to_string(), &rule));
         }
         Ok(())

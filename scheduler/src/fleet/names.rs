@@ -39,14 +39,17 @@ pub(super) fn check_name(kind: NameKind, name: &str) -> Result<(), Rejection> {
         rule,
     };
     if name.is_empty() || name.len() > NAME_MAX {
-        return Err(wrong(format!("1 to {NAME_MAX} characters")));
+        return Err(wrong(format!("must be 1 to {NAME_MAX} characters")));
     }
     let starts_well = name.starts_with(|c: char| c.is_ascii_alphanumeric());
     let all_fit = name.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '_' | '.' | '-'));
     if starts_well && all_fit {
         Ok(())
     } else {
-        Err(wrong("letters, digits, `_`, `.` and `-`, first a letter or digit".to_owned()))
+        Err(wrong(
+            "must contain only letters, digits, `_`, `.` and `-`, and start with a letter or digit"
+                .to_owned(),
+        ))
     }
 }
 
@@ -55,7 +58,7 @@ pub(super) fn check_reference(reference: &str) -> Result<(), Rejection> {
         return Err(Rejection::Invalid {
             what: "image reference".to_owned(),
             value: reference.chars().take(80).collect(),
-            rule: format!("1 to {REFERENCE_MAX} characters"),
+            rule: format!("must be 1 to {REFERENCE_MAX} characters"),
         });
     }
     Ok(())

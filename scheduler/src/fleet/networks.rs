@@ -126,7 +126,7 @@ impl Fleet {
         }
         let count = self.own_networks(endpoint).count() + 1;
         if count > NETWORKS_MAX {
-            let rule = format!("at most {NETWORKS_MAX}; remove some");
+            let rule = format!("at most {NETWORKS_MAX} are allowed; remove unused networks");
             return Err(invalid("number of networks", &count.to_string(), &rule));
         }
         let subnet = match new.subnet {
@@ -266,7 +266,7 @@ impl Fleet {
                 return Ok(Subnet { address, prefix });
             }
         }
-        let what = "every subnet that is given to networks without one".to_owned();
+        let what = "every subnet of the default address pool".to_owned();
         Err(Rejection::InUse { what, by: "networks of the endpoint".to_owned() })
     }
 }
@@ -295,20 +295,21 @@ fn check_network(network: &Network) -> Result<(), Rejection> {
     check_subnet("subnet", subnet)?;
     // No prefix is shorter than the first byte.
     if matches!(subnet.address.octets(), [0 | 127 | 224..=255, ..]) {
-        let rule = "one that machines can be in: outside of 0.0.0.0/8, 127.0.0.0/8 and 224.0.0.0/3";
+        let rule = "must be outside 0.0.0.0/8, 127.0.0.0/8 and 224.0.0.0/3";
         return Err(invalid("subnet", &subnet.to_string(), rule));
     }
-    check_subnet("range of addresses", range)?;
-    let inside = format!("inside {subnet}, the network's subnet");
+    check_subnet("address range", range)?;
+    let inside = format!("must be inside the network's subnet {subnet}");
     if !subnet.contains(range.address) || range.prefix < subnet.prefix {
-        return Err(invalid("range of addresses", &range.to_string(), &inside));
+        return Err(invalid("address range", &range.to_string(), &inside));
     }
     if !subnet.addresses().contains(&u32::from(network.gateway)) {
-        let rule = format!("{inside}, and neither its first nor its last address");
+        let rule = format!("{inside}, and not its first or last address");
         return Err(invalid("gateway", &network.gateway.to_string(), &rule));
     }
     if network.reserved.len() > RESERVED_MAX {
-        let (number, rule) = (network.reserved.len(), format!("at most {RESERVED_MAX}"));
+        let (number, rule) =
+            (network.reserved.len(), format!("at most {RESERVED_MAX} are allowed"));
         return Err(invalid("number of auxiliary addresses", &number.to_string(), &rule));
     }
     if let Some(outside) = network.reserved.values().find(|address| !subnet.contains(**address)) {
@@ -317,7 +318,7 @@ fn check_network(network: &Network) -> Result<(), Rejection> {
     let text = network.text_bytes();
     if text > TEXT_MAX {
         let what = "size of a network's labels, options and auxiliary names";
-        let rule = format!("at most {TEXT_MAX} bytes together");
+        let rule = format!("must be at most {TEXT_MAX} bytes in total");
         return Err(invalid(what, &text.to_string(), &rule));
     }
     let most = if network.outer.is_some() { OUTER_MTU } else { MTU };
@@ -326,17 +327,21 @@ fn check_network(network: &Network) -> Result<(), Rejection> {
         None => ("MTU of a network", MTU_MIN),
     };
     if !(least..=most).contains(&network.mtu) {
-        return Err(invalid(what, &network.mtu.to_string(), &format!("{least} to {most}")));
+        return Err(invalid(
+            what,
+            &network.mtu.to_string(),
+            &format!("must be between {least} and {most}"),
+        ));
     }
     if let Some(subnet) = &network.subnet6 {
         let text = subnet.to_string();
         if text.parse::<Subnet6>().is_err() {
-            let rule = "no bits behind the prefix, which is from 48 to 96";
+            let rule = "the prefix length must be 48 to 96, and the host bits must be zero";
             return Err(invalid("IPv6 subnet", &text, rule));
         }
         let address = subnet.address;
         if address.octets()[0] == 0 || address.is_unicast_link_local() || address.is_multicast() {
-            let rule = "one that machines can be in: outside of ::/8, fe80::/10 and ff00::/8";
+            let rule = "must be outside ::/8, fe80::/10 and ff00::/8";
             return Err(invalid("IPv6 subnet", &text, rule));
         }
     }
@@ -347,7 +352,11 @@ fn check_network(network: &Network) -> Result<(), Rejection> {
 fn check_kept_addresses(network: &Network) -> Result<(), Rejection> {
     let Some(said) = network.options.get(KeptAddresses::OPTION) else { return Ok(()) };
     if has_server(network) {
-        return Err(invalid(KeptAddresses::OPTION, said, "none where a server gives addresses"));
+        return Err(invalid(
+            KeptAddresses::OPTION,
+            said,
+            "not allowed on a network that uses DHCP",
+        ));
     }
     let wrong = || invalid(KeptAddresses::OPTION, said, KeptAddresses::ACCEPTED);
     KeptAddresses::named(said).map(drop).ok_or_else(wrong)
@@ -359,5 +368,5 @@ fn check_subnet(what: &str, subnet: &Subnet) -> Result<(), Rejection> {
     if text.parse::<Subnet>().is_ok() {
         return Ok(());
     }
-    Err(invalid(what, &text, "no bits behind the prefix, which is from 8 to 30"))
+    Err(invalid(what, &text, "the prefix length must be 8 to 30, and the host bits must be zero"))
 }

@@ -45,14 +45,19 @@ impl Fleet {
         for nic in nics {
             if attachments.nics.iter().any(|other| other.network == nic.network) {
                 let network = nic.network.to_string();
-                return Err(invalid("list of networks", &network, "each network once"));
+                return Err(invalid(
+                    "list of networks",
+                    &network,
+                    "each network may appear only once",
+                ));
             }
             let slot = free_slot(&attachments.nics)?;
             let nic = self.draw_nic(id, endpoint, nic, false)?;
             attachments.nics.push(Nic { slot, ..nic });
         }
         if attachments.ports.len() > PORTS_MAX {
-            let (number, rule) = (attachments.ports.len(), format!("at most {PORTS_MAX}"));
+            let (number, rule) =
+                (attachments.ports.len(), format!("at most {PORTS_MAX} are allowed"));
             return Err(invalid("number of published ports", &number.to_string(), &rule));
         }
         for port in &mut attachments.ports {
@@ -71,8 +76,8 @@ impl Fleet {
         if text <= TEXT_MAX {
             return Ok(());
         }
-        let what = "size of what a container and its networks are described with";
-        Err(invalid(what, &text.to_string(), &format!("at most {TEXT_MAX} bytes together")))
+        let what = "size of the container's configuration and network settings";
+        Err(invalid(what, &text.to_string(), &format!("must be at most {TEXT_MAX} bytes in total")))
     }
 
     pub(super) fn connect_container(&mut self, at: At, id: ContainerId, nic: Nic) -> Answer {
@@ -82,7 +87,7 @@ impl Fleet {
         let mut attachments = before.clone();
         if attachments.nics.iter().any(|other| other.network == nic.network) {
             let what = format!("network {}", self.name_of_network(nic.network));
-            let by = format!("container {}, which is on it already", vm.name);
+            let by = format!("container {}, which is already connected to it", vm.name);
             return Err(Rejection::InUse { what, by });
         }
         self.check_reach(vm, nic.network)?;
@@ -120,7 +125,7 @@ impl Fleet {
         attachments.nics.retain(|nic| nic.network != network);
         if attachments.nics.len() == before.nics.len() {
             let what = format!("network of container {}", vm.name);
-            let rule = "it is not connected to that";
+            let rule = "the container is not connected to it";
             return Err(invalid(&what, &self.name_of_network(network), rule));
         }
         self.move_ports(id, &before, &mut attachments)?;
@@ -219,13 +224,16 @@ impl Fleet {
         let network = network.ok_or_else(|| Rejection::NoSuchNetwork(nic.network.to_string()))?;
         let names = nic.text_bytes();
         if names > NAMES_MAX {
-            let rule = format!("at most {NAMES_MAX} bytes together");
+            let rule = format!("must be at most {NAMES_MAX} bytes in total");
             return Err(invalid("size of aliases and links", &names.to_string(), &rule));
         }
         let is_served = has_server(&network);
         if is_served && nic.fixed {
-            let rule = format!("none: a server gives them on network {}", network.name);
-            return Err(invalid("address of a container", &nic.address.to_string(), &rule));
+            let rule = format!(
+                "network {} assigns addresses by DHCP, so a static address is not allowed",
+                network.name
+            );
+            return Err(invalid("container address", &nic.address.to_string(), &rule));
         }
         let address = if !nic.address.is_unspecified() {
             check_address(&network, nic.address)?;
@@ -244,7 +252,7 @@ impl Fleet {
             mac => mac,
         };
         if mac[0] & 1 == 1 || mac == GATEWAY_MAC {
-            let rule = "that of one NIC, not of a group, nor the gateway's";
+            let rule = "must be a unicast address other than the gateway's";
             return Err(invalid("MAC address", &Lease::Mac(mac).to_string(), rule));
         }
         if mac != mac_of(address) && mac != mac_of_id(id) {
@@ -261,34 +269,39 @@ fn attachments_to_change(vm: &ContainerVm) -> Result<&Attachments, Rejection> {
         return Err(Rejection::BeingRemoved(vm.id));
     }
     vm.spec.network.attachments().ok_or_else(|| {
-        invalid("container on networks", &vm.name, "one that was made with networks; make it again")
+        invalid(
+            "container for this operation",
+            &vm.name,
+            "it was created without networks; recreate it with a network",
+        )
     })
 }
 
 fn free_slot(nics: &[Nic]) -> Result<u8, Rejection> {
     let free = (0..).take(NICS_MAX).find(|slot| nics.iter().all(|nic| nic.slot != *slot));
     free.ok_or_else(|| {
-        let rule = format!("at most {NICS_MAX}");
+        let rule = format!("at most {NICS_MAX} are allowed");
         invalid("number of networks", &(nics.len() + 1).to_string(), &rule)
     })
 }
 
 pub(super) fn check_address(network: &Network, address: Ipv4Addr) -> Result<(), Rejection> {
-    let refuse = |rule: String| Err(invalid("address of a container", &address.to_string(), &rule));
+    let refuse = |rule: String| Err(invalid("container address", &address.to_string(), &rule));
     // Beside the range others of the building have theirs.
     if network.outer.is_some() && !network.range.contains(address) {
-        return refuse(format!("one in {}, which network {} has", network.range, network.name));
+        return refuse(format!(
+            "must be in {}, the address range of network {}",
+            network.range, network.name
+        ));
     }
     if !network.subnet.addresses().contains(&u32::from(address)) {
-        return refuse(format!("one that hosts may have in {}", network.subnet));
+        return refuse(format!("must be a host address in {}", network.subnet));
     }
     if address == network.gateway {
-        return refuse(format!("not that of the gateway of network {}", network.name));
+        return refuse(format!("it is the gateway address of network {}", network.name));
     }
     match network.reserved.iter().find(|(_, reserved)| **reserved == address) {
-        Some((name, _)) => {
-            refuse(format!("not one that network {} keeps for {name}", network.name))
-        }
+        Some((name, _)) => refuse(format!("network {} reserves it for {name}", network.name)),
         None => Ok(()),
     }
 }
@@ -299,5 +312,9 @@ fn check_port(port: &PublishedPort) -> Result<(), Rejection> {
         return Ok(());
     }
     let text = format!("{first}-{last}:{}", port.port);
-    Err(invalid("published port", &text, "ports from 1 to 65535, the lower first"))
+    Err(invalid(
+        "published port",
+        &text,
+        "ports must be between 1 and 65535, and a range must start with the lower port",
+    ))
 }

@@ -85,8 +85,8 @@ impl Fleet {
         let is_given = matches!(mac, [0x02, 0x42, ..] | [0x06, ..]);
         if mac[0] & 2 == 0 || is_given {
             let rule = format!(
-                "on network {} a locally administered one, such as 0a:00:00:00:00:01, that begins \
-                 neither with 02:42 nor with 06",
+                "on network {} it must be locally administered, such as 0a:00:00:00:00:01, and \
+                 must not start with 02:42 or 06",
                 network.name
             );
             return Err(invalid("MAC address", &lease.to_string(), &rule));
@@ -97,7 +97,7 @@ impl Fleet {
         };
         let mut others = self.networks.values().filter(is_beside);
         if others.any(|other| self.indexes.claimants(other.id, lease).next().is_some()) {
-            let rule = format!("one that nobody has on {}", outer.uplink);
+            let rule = format!("it is already in use on uplink {}", outer.uplink);
             return Err(invalid("MAC address", &lease.to_string(), &rule));
         }
         Ok(())
@@ -196,16 +196,17 @@ fn given_on(network: &Network) -> Option<&str> {
 pub(super) fn check_outer(network: &Network) -> Result<(), Rejection> {
     let Some(outer) = &network.outer else { return Ok(()) };
     if !(1..=UPLINK_MAX).contains(&outer.uplink.len()) {
-        let rule = format!("1 to {UPLINK_MAX} characters");
+        let rule = format!("must be 1 to {UPLINK_MAX} characters");
         return Err(invalid("uplink", &outer.uplink, &rule));
     }
     if outer.dns.len() > SERVERS_MAX {
-        let (number, rule) = (outer.dns.len().to_string(), format!("at most {SERVERS_MAX}"));
+        let (number, rule) =
+            (outer.dns.len().to_string(), format!("at most {SERVERS_MAX} are allowed"));
         return Err(invalid("number of name servers", &number, &rule));
     }
     if network.internal || network.subnet6.is_some() || !network.planned {
         let rule =
-            "one with the subnet that it has in the building, neither internal nor with IPv6";
+            "it needs the subnet of the external network, and cannot be internal or use IPv6";
         return Err(invalid("container network", &network.name, rule));
     }
     Ok(())

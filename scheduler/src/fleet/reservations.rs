@@ -84,9 +84,9 @@ impl Fleet {
         }
         let position = usize::try_from(wish).unwrap_or(usize::MAX);
         let shape = shapes.get_mut(position).ok_or_else(|| Rejection::Invalid {
-            what: "wish of a reservation".to_owned(),
+            what: "placement spec index".to_owned(),
             value: wish.to_string(),
-            rule: "the position of one that the command carries".to_owned(),
+            rule: "must refer to a spec in the command".to_owned(),
         })?;
         if let Some(held) = self.reservations.get(&id) {
             let same = held.meta.endpoint == endpoint && held.wish == shape.wish;
@@ -232,9 +232,9 @@ impl Fleet {
         }
         if expires_at.is_some_and(|until| until <= self.time) {
             return Err(Rejection::Invalid {
-                what: "end of a reservation".to_owned(),
+                what: "reservation expiry time".to_owned(),
                 value: expires_at.map_or(0, |until| until.0).to_string(),
-                rule: "later than now; release it to end it at once".to_owned(),
+                rule: "must be in the future; release the reservation to end it now".to_owned(),
             });
         }
         let owner = held.meta.endpoint;

@@ -75,7 +75,10 @@ impl Fleet {
         longest_ms: u64,
     ) -> Answer {
         if !holder.is_well_formed() {
-            return Err(invalid(&holder, "a role and an id, such as client/alice".to_owned()));
+            return Err(invalid(
+                &holder,
+                "must be a role and an id, such as client/alice".to_owned(),
+            ));
         }
         let until = until.map_or(at.time, |until| until.min(at.time));
         let replica = Some(&holder).filter(|holder| holder.role == SCHEDULER);
@@ -92,8 +95,10 @@ impl Fleet {
             self.make_room(&mut held);
         }
         if held.len() > REVOCATIONS_MAX {
-            let rule =
-                format!("at most {REVOCATIONS_MAX} at a time; a new authority ends them all");
+            let rule = format!(
+                "at most {REVOCATIONS_MAX} revocations can be active; rotating the \
+                     certificate authority clears them"
+            );
             return Err(invalid(&holder, rule));
         }
         self.revoked = Revoked::new(held);

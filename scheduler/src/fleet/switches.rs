@@ -89,8 +89,8 @@ impl Fleet {
         let holder = from.next().filter(|(other, _)| *other == key);
         let Some(holder) = holder.and_then(|(_, holder)| self.host(*holder)) else { return Ok(()) };
         let rule = format!(
-            "its switch has the key of host {}; delete switch.key on one of them, and start that switch \
-             again",
+            "its switch has the same key as host {}; delete switch.key on one of the two hosts \
+             and restart that switch",
             holder.facts.name
         );
         Err(invalid("host", &facts.name, &rule))

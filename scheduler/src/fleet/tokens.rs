@@ -110,10 +110,16 @@ impl Fleet {
             return Err(taken(NameKind::Token, &name));
         }
         if self.tokens.held.len() >= TOKENS_MAX {
-            return Err(invalid(name, format!("at most {TOKENS_MAX} in a cell; revoke some")));
+            return Err(invalid(
+                name,
+                format!("a cell can have at most {TOKENS_MAX} tokens; revoke unused tokens"),
+            ));
         }
         if matches!(grant, Grant::Join { left: 0, .. }) || lifetime_ms == Some(0) {
-            return Err(invalid(name, "good for at least one use and one millisecond".to_owned()));
+            return Err(invalid(
+                name,
+                "must be valid for at least one use and one millisecond".to_owned(),
+            ));
         }
         let expires_at = lifetime_ms.map(|span| Timestamp(at.time.0.saturating_add(span)));
         let meta = at.meta(endpoint, BTreeMap::new());
@@ -129,7 +135,7 @@ impl Fleet {
     pub(super) fn spend_token(&mut self, at: At, id: TokenId) -> Answer {
         let mut token = self.token(id).ok_or(Rejection::NoSuchToken(id))?.clone();
         let Grant::Join { left, .. } = &mut token.grant else {
-            return Err(invalid(token.name, "a token to join with".to_owned()));
+            return Err(invalid(token.name, "it is not a join token".to_owned()));
         };
         *left = left.saturating_sub(1);
         let left = *left;

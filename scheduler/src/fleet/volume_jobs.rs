@@ -142,8 +142,8 @@ impl Fleet {
 impl Fleet {
     fn check_work(&self, volume: &Volume, work: &VolumeWork) -> Result<(), Rejection> {
         let Some(place) = volume.datastore() else {
-            let rule =
-                "one that is a disk; the NFS server keeps snapshots and copies of its directories";
+            let rule = "must be a disk volume; use the NFS server for snapshots and copies of an NFS \
+                 volume";
             return Err(invalid("volume", &volume.name, rule));
         };
         match work {
@@ -155,7 +155,8 @@ impl Fleet {
                 }
                 if volume.snapshots.len() >= SNAPSHOTS_MAX {
                     let more = (volume.snapshots.len() + 1).to_string();
-                    let rule = format!("up to {SNAPSHOTS_MAX}; drop one first");
+                    let rule =
+                        format!("at most {SNAPSHOTS_MAX} are allowed; remove a snapshot first");
                     return Err(invalid("number of snapshots", &more, &rule));
                 }
                 let datastore = self.datastore(place).ok_or(Rejection::NoSuchDatastore(place))?;
@@ -184,9 +185,11 @@ impl Fleet {
                 self.check_folder(volume, work)
             }
             VolumeWork::Move { to } => self.check_move(volume, *to),
-            VolumeWork::Clear { .. } => {
-                Err(invalid("job", work.name(), "one to ask for; this follows a move by itself"))
-            }
+            VolumeWork::Clear { .. } => Err(invalid(
+                "job",
+                work.name(),
+                "it cannot be requested; it runs automatically after a move",
+            )),
         }
     }
 
@@ -194,7 +197,7 @@ impl Fleet {
         self.check_writable(volume)?;
         let datastore = self.datastore(to).ok_or(Rejection::NoSuchDatastore(to))?;
         if volume.datastore() == Some(to) {
-            let rule = "another than the one that the volume lies on";
+            let rule = "the volume is already on it";
             return Err(invalid("datastore", &datastore.name, rule));
         }
         self.check_takes_disks(to, volume.charge())?;
@@ -207,7 +210,8 @@ impl Fleet {
                 Err(in_use(
                     volume,
                     format!(
-                        "container VM {holder}; its snapshots {names} move only while nobody has it"
+                        "container VM {holder}; its snapshots {names} can be moved only while the \
+                         volume is not attached"
                     ),
                 ))
             }
@@ -235,7 +239,7 @@ impl Fleet {
     fn check_writable(&self, volume: &Volume) -> Result<(), Rejection> {
         match self.volume_holders(volume.id).next() {
             Some((reader, false)) => {
-                let by = format!("container VM {}, which only reads it", reader.name);
+                let by = format!("container VM {}, which mounts it read-only", reader.name);
                 Err(in_use(volume, by))
             }
             Some((_, true)) | None => Ok(()),
@@ -377,7 +381,11 @@ fn check_snapshot(volume: &Volume, name: &str) -> Result<(), Rejection> {
     if has_snapshot(volume, name) {
         return Ok(());
     }
-    Err(invalid("snapshot", name, &format!("one that volume {} has", volume.name)))
+    Err(invalid(
+        "snapshot",
+        name,
+        &format!("volume {} has no snapshot with that name", volume.name),
+    ))
 }
 
 /// The backup store that a job needs, and the volume whose backups it is about.
@@ -404,7 +412,8 @@ fn check_backup(store: &str, backup: &str) -> Result<(), Rejection> {
     if is_name(store) && parts.is_some_and(|(volume, name)| is_name(volume) && is_name(name)) {
         return Ok(());
     }
-    let rule = "`volume/name` in a backup store, each of letters, digits, `_`, `.` and `-`";
+    let rule = "must be `volume/name` in a backup store; each part may contain letters, digits, `_`, `.` \
+         and `-`";
     Err(invalid("backup", &format!("{store}: {backup}"), rule))
 }
 

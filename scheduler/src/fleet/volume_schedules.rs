@@ -45,7 +45,7 @@ impl Fleet {
             // What it makes is named after it.
             check_part("schedule name", &name)?;
             if name == MANUAL {
-                let rule = "another name; what people make without one is called so";
+                let rule = "the name is reserved for manual snapshots and backups";
                 return Err(invalid("schedule name", &name, rule));
             }
             check_schedule(schedule)?;
@@ -81,7 +81,7 @@ fn check_schedule(schedule: &VolumeSchedule) -> Result<(), Rejection> {
     check_selector(selector)?;
     if !EVERY_MINUTES.contains(every_minutes) {
         let every = format!("{every_minutes} minutes");
-        return Err(invalid("time between two", &every, "5 minutes to 366 days"));
+        return Err(invalid("schedule interval", &every, "must be between 5 minutes and 366 days"));
     }
     let most = match store {
         Some(store) => {
@@ -92,7 +92,11 @@ fn check_schedule(schedule: &VolumeSchedule) -> Result<(), Rejection> {
         None => SNAPSHOTS_MAX as u16 - 1,
     };
     if !(1..=most).contains(keep) {
-        return Err(invalid("number to keep", &keep.to_string(), &format!("1 to {most}")));
+        return Err(invalid(
+            "retention count",
+            &keep.to_string(),
+            &format!("must be between 1 and {most}"),
+        ));
     }
     Ok(())
 }

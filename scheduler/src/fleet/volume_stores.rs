@@ -47,7 +47,7 @@ impl Fleet {
             return Ok(Change::Nothing);
         }
         if let Some(store) = &store {
-            check_part("label of a volume store", &label)?;
+            check_part("volume store label", &label)?;
             self.check_store(store)?;
         }
         self.put_volume_store((endpoint, label), store);
@@ -85,26 +85,26 @@ impl Fleet {
             }
             StorePlace::Class { class, folder } => {
                 if class.is_empty() {
-                    return Err(invalid("class of datastores", class, "not empty"));
+                    return Err(invalid("datastore class", class, "must not be empty"));
                 }
                 folder
             }
             StorePlace::Nfs(export) => {
                 if !export.path.starts_with('/') {
-                    return Err(invalid("NFS export", &export.path, "a path from the root"));
+                    return Err(invalid("NFS export", &export.path, "must be an absolute path"));
                 }
                 if export.minor > 2 {
                     let minor = export.minor.to_string();
-                    return Err(invalid("minor version of NFS 4", &minor, "0, 1 or 2"));
+                    return Err(invalid("NFS 4 minor version", &minor, "0, 1 or 2"));
                 }
                 if let Some(quota) = store.quota {
-                    let rule = "none for a store on NFS, whose server has quotas of its own";
-                    return Err(invalid("quota of a volume store", &quota.to_string(), rule));
+                    let rule = "an NFS store cannot have a quota; set quotas on the NFS server";
+                    return Err(invalid("volume store quota", &quota.to_string(), rule));
                 }
                 return Ok(());
             }
         };
-        check_part("folder of volumes", folder)?;
+        check_part("volume folder", folder)?;
         check_size(store.capacity)
     }
 }

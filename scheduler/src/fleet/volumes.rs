@@ -143,7 +143,8 @@ impl Fleet {
         let datastore = volume.datastore().ok_or_else(|| no_size(size))?;
         check_size(size)?;
         if size < before {
-            let rule = format!("no less than the {before} that it has; volumes only grow");
+            let rule =
+                format!("must be at least the current size of {before}; volumes can only grow");
             return Err(invalid("volume size", &size.to_string(), &rule));
         }
         if size == before {
@@ -270,11 +271,16 @@ impl Fleet {
         };
         let store = self.volume_store(endpoint, &new.store);
         if !store.is_some_and(|store| store.place.holds(&new.place, class)) {
-            let rule = "the label of a store of the endpoint, which has the volume's place";
+            let rule = "must be the label of one of the endpoint's volume stores, and that store must \
+                 include the volume's location";
             return Err(invalid("volume store", &new.store, rule));
         }
         if let Some(found) = new.epoch.filter(|found| *found > EPOCH_MAX) {
-            return Err(invalid("epoch of a volume", &found.to_string(), "one that a cell gave"));
+            return Err(invalid(
+                "volume epoch",
+                &found.to_string(),
+                "it is higher than any epoch that a cell assigns",
+            ));
         }
         match &new.place {
             VolumePlace::Disk { datastore, .. } => {
@@ -295,7 +301,7 @@ impl Fleet {
         match &volume.place {
             VolumePlace::Disk { datastore, folder } => {
                 self.datastores.contains_key(datastore)
-                    && check_part("folder of volumes", folder).is_ok()
+                    && check_part("volume folder", folder).is_ok()
                     && check_size(volume.size).is_ok()
             }
             VolumePlace::Nfs { directory, .. } => {
@@ -338,18 +344,22 @@ pub(super) fn check_size(size: Bytes) -> Result<(), Rejection> {
     if (SIZE_MIN..=SIZE_MAX).contains(&size) {
         return Ok(());
     }
-    Err(invalid("volume size", &size.to_string(), &format!("{SIZE_MIN} to {SIZE_MAX}")))
+    Err(invalid(
+        "volume size",
+        &size.to_string(),
+        &format!("must be between {SIZE_MIN} and {SIZE_MAX}"),
+    ))
 }
 
 fn no_size(asked: Bytes) -> Rejection {
-    let rule = "none for a volume on NFS, which takes what the export has";
+    let rule = "an NFS volume has no size of its own; it uses the space of the export";
     invalid("volume size", &asked.to_string(), rule)
 }
 
 /// A directory below its export, and nowhere else.
 fn check_directory(directory: &str) -> Result<(), Rejection> {
     if directory.split('/').any(|part| matches!(part, "" | "." | "..")) {
-        return Err(invalid("directory of a volume", directory, "a path below the export"));
+        return Err(invalid("volume directory", directory, "must be a path below the export"));
     }
     Ok(())
 }
@@ -359,7 +369,9 @@ pub(super) fn check_part(what: &str, text: &str) -> Result<(), Rejection> {
     if text.len() <= PART_MAX && check_name(NameKind::Volume, text).is_ok() {
         return Ok(());
     }
-    let rule =
-        format!("1 to {PART_MAX} letters, digits, `_`, `.` and `-`, the first a letter or digit");
+    let rule = format!(
+        "must be 1 to {PART_MAX} letters, digits, `_`, `.` and `-`, and start with a letter \
+             or digit"
+    );
     Err(invalid(what, text, &rule))
 }

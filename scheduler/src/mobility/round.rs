@@ -83,7 +83,7 @@ impl<'a> Round<'a> {
             return Tried::Needless;
         }
         let name = self.fleet.host(host).map_or("", |host| host.facts.name.as_str());
-        let reason = Reason::new(Cause::Drain, format!("{name} is drained"));
+        let reason = Reason::new(Cause::Drain, format!("{name} is being drained"));
         self.search(id, reason, |_, other| other.id != host, |_, _| true)
     }
 
@@ -95,7 +95,7 @@ impl<'a> Round<'a> {
         else {
             return Tried::Needless;
         };
-        let reason = Reason::new(Cause::Rule, format!("rule {name} ({kind}) is broken"));
+        let reason = Reason::new(Cause::Rule, format!("rule {name} ({kind}) is violated"));
         self.search(id, reason, |round, host| round.is_settled(host.id), |_, _| true)
     }
 
@@ -120,7 +120,11 @@ impl<'a> Round<'a> {
         if !cluster.is_some_and(|cluster| self.fleet.availability_policy(cluster).move_back) {
             return Tried::Needless;
         }
-        self.send(id, home, Reason::new(Cause::MoveBack, "it left that host for a maintenance"))
+        self.send(
+            id,
+            home,
+            Reason::new(Cause::MoveBack, "it returns to the host that it left for maintenance"),
+        )
     }
 
     /// To this host, unless a rule of either strength is against that.

@@ -174,7 +174,7 @@ pub(super) fn balance(round: &Round<'_>, cluster: ClusterId, scale: Scale<'_>) -
     let [before, after] = sums(scale).map(|sum| format!("{}.{}", sum / 10_000, sum / 1_000 % 10));
     let what = if matches!(scale, Scale::Charges) { "reservations" } else { "use" };
     let text =
-        format!("part of a plan that takes the imbalance of {what} from {before} % to {after} %");
+        format!("part of a plan that reduces the imbalance of {what} from {before} % to {after} %");
     steps.iter_mut().for_each(|step| step.reason.text.clone_from(&text));
     Scheme { steps, emptied: Vec::new() }
 }

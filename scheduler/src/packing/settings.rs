@@ -72,7 +72,7 @@ impl Default for Settings {
 
 /// A setting out of its range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("packing setting {name} is {value}: give a value from {least} to {most}")]
+#[error("packing setting {name} is {value}; it must be between {least} and {most}")]
 pub struct SettingsError {
     pub name: &'static str,
     pub value: u32,

@@ -35,15 +35,15 @@ const DEADLINE: u64 = 1 << 40;
 /// A fleet that says no to what it cannot refuse.
 #[derive(Debug, thiserror::Error)]
 pub enum EngineError {
-    #[error("the benchmark's own cell or rules were refused")]
+    #[error("the benchmark's cell or rules were rejected")]
     Refused(#[from] Rejection),
-    #[error("a command was answered by {0:?}")]
+    #[error("unexpected response to a command: {0:?}")]
     OddAnswer(Box<Change>),
     #[error("a batch of placements failed: {0:?}")]
     Trouble(PlaceTrouble),
-    #[error("the desk neither answers nor proposes")]
+    #[error("the placement worker is stuck: it returns no response and no proposal")]
     Stuck,
-    #[error("a command of our own cannot be read")]
+    #[error("cannot decode a command of the benchmark")]
     Format(#[from] FormatError),
 }
 

@@ -75,7 +75,7 @@ enum Trouble {
     Foreign(String),
     #[error("{0}")]
     Broken(String),
-    #[error("the fleet refused a command: {0}")]
+    #[error("the fleet rejected a command: {0}")]
     Refused(#[from] Rejection),
 }
 

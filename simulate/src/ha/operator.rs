@@ -140,7 +140,8 @@ impl<'a> Operator<'a> {
                 event.what == "recover" || event.is_move() && !std::mem::take(&mut one.named);
             if is_unasked && one.service.state == State::Ignored {
                 return Err(Trouble::Foreign(format!(
-                    "{name} is ignored or deleted while it runs; berth.ha=off can only be said when a container is made"
+                    "{name} is ignored or deleted while it runs; berth.ha=off can be set only \
+                     when a container is created"
                 )));
             }
         }
@@ -241,7 +242,8 @@ impl<'a> Operator<'a> {
             }
             ServiceOrder::Resize(_) if is_made => {
                 let why = format!(
-                    "`service {name} set-static-stats` resizes a machine that is made; ours keep their memory"
+                    "`service {name} set-static-stats` resizes an existing VM; container VMs keep \
+                     their memory"
                 );
                 return Err(Trouble::Foreign(why));
             }
@@ -358,5 +360,5 @@ fn misplaced<'a>(scenario: &'a Scenario, layout: &Layout) -> BTreeSet<&'a String
 }
 
 fn unknown(name: &str) -> Trouble {
-    Trouble::Broken(format!("a command names {name}, which the scenario does not have"))
+    Trouble::Broken(format!("a command refers to {name}, which is not in the scenario"))
 }

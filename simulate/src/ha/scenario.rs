@@ -262,7 +262,8 @@ impl<'de> Deserialize<'de> for Event {
             Some(Event { second: second.as_u64()?, what: what.as_str()?.to_owned(), names })
         };
         let parts = Vec::<Value>::deserialize(deserializer)?;
-        read(&parts).ok_or_else(|| serde::de::Error::custom("an event is [second, what, names…]"))
+        read(&parts)
+            .ok_or_else(|| serde::de::Error::custom("an event must be [second, what, names…]"))
     }
 }
 
@@ -270,7 +271,7 @@ impl TryFrom<String> for Order {
     type Error = String;
 
     fn try_from(text: String) -> Result<Order, String> {
-        order(&text).ok_or_else(|| format!("`{text}` is no command of a scenario"))
+        order(&text).ok_or_else(|| format!("`{text}` is not a scenario command"))
     }
 }
 
@@ -292,7 +293,7 @@ fn order(text: &str) -> Option<Order> {
             of_host(host, HostOrder::Datastore(to == "work"))
         }
         ["cfs", _, "update", _] => {
-            foreign("is about the peer's copy of its settings on each host; nodes have none")
+            foreign("changes the peer's per-host copy of its settings; nodes have no such copy")
         }
         [how @ ("reboot" | "shutdown"), host] => {
             of_host(host, HostOrder::ShutDown { reboot: how == "reboot" })
@@ -303,11 +304,11 @@ fn order(text: &str) -> Option<Order> {
         ["crm", _, "stop" | "start"] => Order::Election,
         ["crm", _, "disarm-ha", ..] => Order::Arm(false),
         ["crm", _, "arm-ha"] => Order::Arm(true),
-        ["skip-round", ..] => {
-            foreign("skips rounds of the peer's daemons; leader and nodes have no rounds")
-        }
+        ["skip-round", ..] => foreign(
+            "skips rounds of the peer's daemons; the leader and nodes do not work in rounds",
+        ),
         ["service", _, "lock" | "unlock", ..] => {
-            foreign("is about the peer's lock on the settings of a guest; a container VM has none")
+            foreign("uses the peer's lock on a guest's settings; a container VM has no such lock")
         }
         ["service", name, ref rest @ ..] => Order::Service(name.to_owned(), service_order(rest)?),
         _ => return None,

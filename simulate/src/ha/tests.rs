@@ -47,7 +47,7 @@ fn an_expectation_excuses_neither_a_missing_fence_nor_a_broken_rule() {
     scenario.expect = serde_json::from_value(expect).unwrap();
     let layout = Layout::from([("vm-1".to_owned(), "b".to_owned())]);
     let mut events = scenario.peer.events.clone();
-    assert_eq!(verdict::judge(&scenario, &events, &layout).unwrap_err(), "(b) rule r is broken");
+    assert_eq!(verdict::judge(&scenario, &events, &layout).unwrap_err(), "(b) rule r is violated");
     scenario.rules.clear();
     assert_eq!(verdict::judge(&scenario, &events, &layout), Ok(()));
     events.swap(1, 2);
@@ -122,7 +122,7 @@ fn a_command_without_counterpart_is_named_and_an_unknown_one_is_an_error() {
     assert_eq!(report.verdict, Verdict::NotApplicable);
     assert!(report.reason.contains("skip-round crm 2"), "{report:?}");
     let error = read(&SCENARIOS.replace("power h1 on", "power h1 up")).unwrap_err();
-    assert!(error.to_string().contains("`power h1 up` is no command"), "{error}");
+    assert!(error.to_string().contains("`power h1 up` is not a scenario command"), "{error}");
 }
 
 #[test]

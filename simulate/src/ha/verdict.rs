@@ -20,7 +20,7 @@ pub fn judge(scenario: &Scenario, events: &[Event], layout: &Layout) -> Result<(
     if let Some(expectation) = &scenario.expect {
         let mut required = scenario.enabled_rules().filter(|rule| rule.is_required());
         if let Some(rule) = required.find(|rule| !rule.holds(layout)) {
-            return Err(format!("(b) rule {} is broken", rule.name));
+            return Err(format!("(b) rule {} is violated", rule.name));
         }
         return expectation.check(events, layout);
     }
@@ -28,12 +28,12 @@ pub fn judge(scenario: &Scenario, events: &[Event], layout: &Layout) -> Result<(
     if let Some(rule) =
         scenario.enabled_rules().find(|rule| rule.holds(&theirs) && !rule.holds(layout))
     {
-        return Err(format!("(b) rule {} is broken, and holds for the peer", rule.name));
+        return Err(format!("(b) rule {} is violated, but the peer satisfies it", rule.name));
     }
     runs_alike(scenario, layout, &theirs).map_err(|why| format!("(c) {why}"))?;
     let (moves, most) = (moves(events), scenario.peer.moves);
     if moves > most {
-        return Err(format!("(d) {moves} moves, and the peer has {most}"));
+        return Err(format!("(d) {moves} moves, but the peer needs only {most}"));
     }
     let theirs = losses(scenario, &scenario.peer.events);
     for loss in losses(scenario, events) {
@@ -122,7 +122,7 @@ fn fenced_first(events: &[Event]) -> Result<(), String> {
         };
         if !events[earlier..position].iter().any(ends_it) {
             return Err(format!(
-                "{service} starts on {new} at second {}, and {old} is not fenced",
+                "{service} starts on {new} at second {}, but {old} is not fenced",
                 start.second
             ));
         }
@@ -148,13 +148,13 @@ fn peer_layout(scenario: &Scenario) -> Layout {
 /// Where rules or priorities leave one host, this and (b) ask for that very host.
 fn runs_alike(scenario: &Scenario, ours: &Layout, theirs: &Layout) -> Result<(), String> {
     for (service, their_host) in theirs {
-        let host = ours.get(service).ok_or_else(|| format!("{service} does not run"))?;
+        let host = ours.get(service).ok_or_else(|| format!("{service} is not running"))?;
         for rule in scenario.enabled_rules().filter(|rule| rule.services.contains(service)) {
             if let RuleKind::NodeAffinity { nodes, .. } = &rule.kind
                 && nodes.get(host) != nodes.get(their_host)
             {
                 return Err(format!(
-                    "{service} is on {host}, which rule {} ranks unlike {their_host}",
+                    "{service} is on {host}, which rule {} ranks differently from {their_host}",
                     rule.name
                 ));
             }

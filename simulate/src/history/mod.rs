@@ -74,7 +74,9 @@ pub enum Fault<K: std::fmt::Debug, V: std::fmt::Debug> {
     #[error(transparent)]
     Violation(Box<Violation<K, V>>),
     /// Use fewer operations a key, or fewer at once.
-    #[error("the history of {key:?} has too many orders to try: {operations} operations")]
+    #[error(
+        "the history of {key:?} has too many possible orders to check: {operations} operations"
+    )]
     Undecided { key: K, operations: usize },
 }
 

@@ -139,7 +139,7 @@ impl Cell {
             let Replica { mut child, orders, answers, .. } = replica;
             drop((orders, answers));
             if tokio::time::timeout(END_LIMIT, child.wait()).await.is_err() {
-                tracing::warn!(replica = id, "the replica did not end by itself");
+                tracing::warn!(replica = id, "the replica did not exit in time");
                 // An error means that it has ended meanwhile.
                 let _ = child.kill().await;
             }
@@ -162,7 +162,7 @@ impl Replica {
             .map_err(|source| PlaceError::Spawn(id, source))?;
         let pipes = child.stdin.take().zip(child.stdout.take());
         let (orders, answers) = pipes.ok_or_else(|| {
-            PlaceError::Spawn(id, std::io::Error::other("its pipes were not made"))
+            PlaceError::Spawn(id, std::io::Error::other("its pipes were not created"))
         })?;
         let (folder, program) = (folder.to_owned(), program.to_owned());
         let answers = BufReader::new(answers).lines();
@@ -173,7 +173,7 @@ impl Replica {
         let exchange = async {
             let mut line = serde_json::to_string(order).map_err(|error| error.to_string())?;
             line.push('\n');
-            let told = |error: std::io::Error| format!("takes no orders: {error}");
+            let told = |error: std::io::Error| format!("does not accept commands: {error}");
             self.orders.write_all(line.as_bytes()).await.map_err(told)?;
             self.orders.flush().await.map_err(told)?;
             match self.answers.next_line().await {
@@ -184,7 +184,7 @@ impl Replica {
         };
         match tokio::time::timeout(ORDER_LIMIT, exchange).await {
             Ok(outcome) => outcome,
-            Err(_) => Err(format!("did not carry out {order:?} in time")),
+            Err(_) => Err(format!("timed out on the command {order:?}")),
         }
     }
 
@@ -218,7 +218,10 @@ pub fn is_on_disk(path: &Path) -> Result<String, String> {
     let stat = rustix::fs::statfs(path).map_err(|error| error.to_string())?;
     let kind = stat.f_type;
     if IN_MEMORY.contains(&kind) {
-        return Err(format!("{} is in memory; choose another --directory", path.display()));
+        return Err(format!(
+            "{} is on an in-memory file system; choose another --directory",
+            path.display()
+        ));
     }
     Ok(format!("{} (file system type {kind:#x}), fsync on", path.display()))
 }

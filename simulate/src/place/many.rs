@@ -105,9 +105,9 @@ impl Member {
 fn figures(options: Options, seconds: f64, filled: &[Filled]) -> Sheet {
     let Options { hosts, vms, replicas, cells, batch, .. } = options;
     let about = format!(
-        "{cells} cells of {replicas} replicas each on this machine, {hosts} hosts in all known to \
-         the fleets without sessions, {vms} placements in all, {batch} in a request; fsync on; \
-         asked for in the leaders' processes, all at once; no hypervisor, no HTTP"
+        "{cells} cells of {replicas} replicas each on this machine, {hosts} hosts in total \
+         without sessions, {vms} placements in total, {batch} per request; fsync on; requested \
+         concurrently inside the leader processes; no hypervisor, no HTTP"
     );
     let mut sheet = Sheet::new(BENCH, about);
     let placed: u64 = filled.iter().map(|filled| filled.found.placed).sum();
@@ -144,7 +144,7 @@ fn figures(options: Options, seconds: f64, filled: &[Filled]) -> Sheet {
             .all(|pair| pair[0].state_hash == pair[1].state_hash && pair[0].index == pair[1].index)
     };
     let apart = filled.iter().filter(|filled| !agree(filled)).count();
-    let detail = format!("{apart} cells with replicas that differ");
+    let detail = format!("{apart} cells with diverged replicas");
     sheet.check(CASE, "replicas_agree", if apart == 0 { Ok(detail) } else { Err(detail) });
     sheet
 }

@@ -85,20 +85,20 @@ pub struct Options {
 
 #[derive(Debug, thiserror::Error)]
 pub enum PlaceError {
-    #[error("{0} replicas: an odd number of 1 to 7 is wanted")]
+    #[error("{0} replicas: the number must be odd and between 1 and 7")]
     Replicas(u32),
-    #[error("{0} container VMs are too few, at least 2 are wanted")]
+    #[error("{0} container VMs: at least 2 are required")]
     Vms(u32),
     #[error(
-        "{items} placements in flight are more than the {ITEMS_MAX} that a replica takes at once; \
-         lower --in-flight or --batch"
+        "{items} placements in flight exceed a replica's limit of {ITEMS_MAX}; lower --in-flight \
+         or --batch"
     )]
     TooMany { items: u64 },
-    #[error("{0} cells: with --http there is one; leave one of both out")]
+    #[error("{0} cells: --http supports only one cell; omit one of the two options")]
     HttpCells(u32),
-    #[error("{0} hosts: with --http each has a session, and {SESSIONS_MAX} are the most")]
+    #[error("{0} hosts: --http needs one session per host and supports at most {SESSIONS_MAX}")]
     HttpHosts(u32),
-    #[error("an answer over HTTP does not fit: {0}")]
+    #[error("unexpected HTTP response: {0}")]
     Http(String),
     #[error("cannot {verb} {path}")]
     File {
@@ -107,7 +107,7 @@ pub enum PlaceError {
         #[source]
         source: std::io::Error,
     },
-    #[error("limit of open files is {limit}, {needed} are needed; raise it with `ulimit -n`")]
+    #[error("the open file limit is {limit}, but {needed} are needed; raise it with `ulimit -n`")]
     OpenFiles { limit: u64, needed: u64 },
     #[error("no free port on loopback")]
     Port(#[source] std::io::Error),
@@ -115,15 +115,15 @@ pub enum PlaceError {
     Pki(#[from] berth_wire::pki::PkiError),
     #[error(transparent)]
     Tls(#[from] berth_wire::tls::TlsError),
-    #[error("replica {0} cannot be started")]
+    #[error("cannot start replica {0}")]
     Spawn(u64, #[source] std::io::Error),
-    #[error("replica {replica} {trouble}; the end of its log: {log}")]
+    #[error("replica {replica} {trouble}; its log ends with: {log}")]
     Replica { replica: u64, trouble: String, log: String },
-    #[error("replica's configuration cannot be read")]
+    #[error("cannot read the replica's configuration")]
     Configuration(#[source] serde_json::Error),
-    #[error("an order or answer cannot be read")]
+    #[error("cannot decode a replica command or response")]
     Order(#[source] serde_json::Error),
-    #[error("a replica's answer does not fit the order")]
+    #[error("a replica's response does not match the command")]
     OddAnswer,
     #[error("cannot listen for signals")]
     Signals(#[source] std::io::Error),
@@ -133,7 +133,7 @@ pub enum PlaceError {
     NoLeader,
     #[error("the replica stopped: {0}")]
     Stopped(String),
-    #[error("a scheduler cannot be started")]
+    #[error("cannot start a scheduler")]
     Scheduler(#[from] berth_scheduler::StartError),
 }
 
@@ -246,7 +246,7 @@ async fn within(
     let own = tempfile::Builder::new()
         .prefix("berth-bench-")
         .tempdir_in(directory)
-        .map_err(PlaceError::file("make a directory in", directory))?;
+        .map_err(PlaceError::file("create a directory in", directory))?;
     let outcome = tokio::select! {
         outcome = work(own.path()) => outcome,
         _ = interrupt.recv() => Err(PlaceError::Interrupted),

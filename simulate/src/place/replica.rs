@@ -50,12 +50,12 @@ pub async fn run(configuration: &Path) -> Result<(), PlaceError> {
     let ended = loop {
         let order = tokio::select! {
             order = orders.recv() => order,
-            reason = scheduler.stopped() => break Err(PlaceError::Stopped(format!("{reason:?}"))),
+            reason = scheduler.stopped() => break Err(PlaceError::Stopped(format!("{reason}"))),
         };
         let Some(order) = order else { break Ok(()) };
         let told = tokio::select! {
             told = carry_out(&load, order?) => told,
-            reason = scheduler.stopped() => break Err(PlaceError::Stopped(format!("{reason:?}"))),
+            reason = scheduler.stopped() => break Err(PlaceError::Stopped(format!("{reason}"))),
             // The next order comes after the answer, so this can only be the end of them.
             _ = orders.recv() => break Ok(()),
         };
@@ -139,7 +139,7 @@ fn snapshot(scheduler: &Scheduler) -> Result<Told, String> {
     let read = Fleet::decode(&bytes).map_err(|error| error.to_string())?;
     let decode_ms = milliseconds(began.elapsed());
     if read.state_hash() != fleet.state_hash() {
-        return Err("the snapshot holds another state".to_owned());
+        return Err("the snapshot decodes to a different state".to_owned());
     }
     Ok(Told::Snapshot { bytes: bytes.len() as u64, encode_ms, decode_ms })
 }

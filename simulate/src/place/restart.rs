@@ -26,8 +26,8 @@ async fn steps(options: Options, rounds: u32, cell: &mut Cell) -> Result<Sheet, 
     let Options { hosts, vms, replicas, .. } = options;
     let (mut leader, _) = get_ready(options, cell).await?;
     let about = format!(
-        "{hosts} simulated hosts with a session each, {vms} container VMs that run, {replicas} \
-         replicas in processes of their own on this machine, fsync on; no hypervisor, no HTTP"
+        "{hosts} simulated hosts with one session each, {vms} running container VMs, {replicas} \
+         replicas in separate processes on this machine, fsync on; no hypervisor, no HTTP"
     );
     let mut sheet = Sheet::new(BENCH, about);
     fill(options, cell, leader, &mut sheet).await?;
@@ -119,7 +119,7 @@ async fn checks(
 ) -> Result<(), PlaceError> {
     let last = cell.check(leader, 0).await?;
     let (runs, all) = (last.running, u64::from(options.vms));
-    let detail = format!("{runs} of {all} run after {rounds} lost leaders");
+    let detail = format!("{runs} of {all} running after {rounds} leader failures");
     sheet.check("fleet", "all_running", if runs == all { Ok(detail) } else { Err(detail) });
     let mut apart = Vec::new();
     for id in cell.ids() {

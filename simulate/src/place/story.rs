@@ -40,11 +40,12 @@ pub async fn get_ready(options: Options, cell: &mut Cell) -> Result<(u64, u64), 
 async fn steps(options: Options, cell: &mut Cell) -> Result<Sheet, PlaceError> {
     let Options { hosts, vms, replicas, .. } = options;
     let (leader, term) = get_ready(options, cell).await?;
-    let sessions = if options.has_sessions() { "with a session each" } else { "without sessions" };
+    let sessions =
+        if options.has_sessions() { "with one session each" } else { "without sessions" };
     let about = format!(
-        "{hosts} simulated hosts {sessions}, {vms} placements, {replicas} replicas in processes \
-         of their own on this machine, fsync on; asked for in the leader's process: its CPU \
-         includes the clients'; no hypervisor, no HTTP"
+        "{hosts} simulated hosts {sessions}, {vms} placements, {replicas} replicas in separate \
+         processes on this machine, fsync on; requested inside the leader process, so its CPU \
+         includes the clients; no hypervisor, no HTTP"
     );
     let mut sheet = Sheet::new(BENCH, about);
     // Not the leader: it also holds the load.
@@ -180,13 +181,18 @@ async fn checks(
     let detail = if failed.is_empty() { "none failed".to_owned() } else { format!("{failed:?}") };
     check("every_command_succeeded", failed.is_empty(), detail);
     let held = full.reservations == u64::from(options.vms) && last.reservations == 0;
-    let detail = format!("{} held at once, {} in the end", full.reservations, last.reservations);
+    let detail =
+        format!("{} reserved at the peak, {} at the end", full.reservations, last.reservations);
     check("placements_are_held_until_released", held, detail);
     if let Some(lives) = lives {
         let vms = u64::from(lives.vms);
-        check("all_running", last.running == vms, format!("{} of {vms} run", last.running));
+        check("all_running", last.running == vms, format!("{} of {vms} running", last.running));
         let on_nodes = cell.tally.running.get();
-        check("nodes_run_them", on_nodes == vms, format!("{on_nodes} of {vms} run on the nodes"));
+        check(
+            "nodes_run_them",
+            on_nodes == vms,
+            format!("{on_nodes} of {vms} running on the nodes"),
+        );
     }
     let hashes: Vec<u64> = states.values().map(|state| state.state_hash).collect();
     let one_index = states.values().all(|state| state.index == last.index);
@@ -195,7 +201,7 @@ async fn checks(
     let steady = states.values().all(|state| state.term == term);
     check("one_leader", steady, format!("term {term} at the start, {} at the end", last.term));
     let lost = cell.tally.lost.get();
-    let detail = format!("{} hosts silent, {lost} sessions lost", last.silent_hosts);
+    let detail = format!("{} hosts unresponsive, {lost} sessions lost", last.silent_hosts);
     check("no_host_silent", last.silent_hosts == 0 && lost == 0, detail);
     sheet.check("cell", "all_placed", none_of(&short, "every request of every case"));
     let broken: Vec<String> =

@@ -238,7 +238,9 @@ fn check_refusals(
         }
     }
     let would_do = doubted.into_values().flatten();
-    measured.wrong.extend(would_do.map(|host| format!("{host} would have done")));
+    measured
+        .wrong
+        .extend(would_do.map(|host| format!("{host} could have taken a refused request")));
     Ok(())
 }
 
@@ -275,7 +277,7 @@ impl Measured {
         let invariants = self.broken.clone().map_or(Ok(detail), Err);
         sheet.check(case, "invariants", invariants);
         let detail = format!(
-            "{} of {} held against a plain scan, which found no host either",
+            "{} of {} refusals compared with a full scan, which also found no host",
             self.refusals_checked, self.spent.refused
         );
         sheet.check(case, "refusals_are_right", none_of(&self.wrong, detail));

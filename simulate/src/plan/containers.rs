@@ -72,7 +72,7 @@ pub fn run(sheet: &mut Sheet, hosts: u32, vms: u32, seed: u64) -> Result<(), Eng
     let broken = broken.or(bench.commits.fleet().check_invariants().err());
     let detail = "sums, references and indexes, when full and at the end".to_owned();
     sheet.check(CASE, "invariants", broken.map_or(Ok(detail), Err));
-    let detail = "a plain scan found no host for those that wait either";
+    let detail = "a full scan also found no host for the waiting container VMs";
     sheet.check(CASE, "refusals_are_right", none_of(&wrong, detail));
     Ok(())
 }

@@ -21,7 +21,7 @@ const COLUMNS: [&str; 7] = [
 pub fn run(options: &Options, program: &Path, arguments: &[String]) -> Result<Sheet, PlanError> {
     let per_host = options.vms.div_ceil(options.hosts.max(1)).max(1);
     let about = format!(
-        "{per_host} container VMs a host, 85 % full, cells of {} to {} hosts, one process each",
+        "{per_host} container VMs per host, 85 % full, cells of {} to {} hosts, one process each",
         SIZES[0],
         SIZES[SIZES.len() - 1]
     );

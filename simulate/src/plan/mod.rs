@@ -66,15 +66,15 @@ pub enum PlanError {
     Trace(#[from] TraceError),
     #[error(transparent)]
     Engine(#[from] EngineError),
-    #[error("the process for {case} cannot be started")]
+    #[error("cannot start the process for {case}")]
     Process {
         case: String,
         #[source]
         source: std::io::Error,
     },
-    #[error("the process for {case} did not answer with figures: {said}")]
+    #[error("the process for {case} returned no results: {said}")]
     Output { case: String, said: String },
-    #[error("no case is called `{0}`; choose churn, container-vms, planners, replay or quality")]
+    #[error("unknown case `{0}`; choose churn, container-vms, planners, replay or quality")]
     NoCase(String),
 }
 
@@ -88,7 +88,7 @@ pub fn run(options: &Options) -> Result<Sheet, PlanError> {
     let workload = Workload::new(trace.as_ref(), hosts, vms, FILL, strategy);
     let batch = BatchSize(options.batch.into());
     let about = format!(
-        "{hosts} hosts, {vms} container VMs; {}; strategy {strategy:?}, {} decisions a command; \
+        "{hosts} hosts, {vms} container VMs; {}; strategy {strategy:?}, {} decisions per command; \
          in memory, no log, no network",
         workload.about, options.batch
     );

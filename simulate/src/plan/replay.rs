@@ -79,7 +79,7 @@ impl Replayed {
         let first = self.first.iter().map(|at| format!("{} rejected, first {at}", self.rejected));
         let rejected: Vec<String> = first.collect();
         sheet.check(CASE, "nothing_rejected", none_of(&rejected, none));
-        let detail = format!("all hosts recounted {RECOUNTS} times on the way");
+        let detail = format!("all hosts recounted {RECOUNTS} times during the replay");
         sheet.check(CASE, "nothing_over_capacity", none_of(&self.over, detail));
         let invariants = self.broken.clone().map_or(Ok("at the end".to_owned()), Err);
         sheet.check(CASE, "invariants", invariants);

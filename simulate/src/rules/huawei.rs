@@ -43,8 +43,8 @@ impl Reason {
 
 pub fn run(trace: &Huawei, batch: u32, seed: u64) -> Result<Sheet, EngineError> {
     let about = format!(
-        "the Huawei trace: {} requests in the order of the file on {} hosts of two NUMA nodes, \
-         with affinity, anti-affinity and fault domains; in memory, no log, no network",
+        "the Huawei trace: {} requests in file order on {} hosts with two NUMA nodes, with \
+         affinity, anti-affinity and fault domains; in memory, no log, no network",
         trace.requests.len(),
         trace.hosts.len()
     );
@@ -113,7 +113,7 @@ impl<'a> Replay<'a> {
                 scan::decide(trial.fleet(), &Guides::default(), &ask)
             };
             if let Some(place) = fits(wish) {
-                self.wrong.push(format!("{} would have done", place.host));
+                self.wrong.push(format!("{} could have taken a refused request", place.host));
             }
             let mut free = PlacementWish { demand: wish.demand.clone(), labels: BTreeMap::new() };
             let reason = if fits(&free).is_some() {
@@ -139,14 +139,14 @@ impl<'a> Replay<'a> {
         }
         let violations = violations(fleet, &self.placed);
         sheet.figure(case, "violations", violations.len() as f64, "count");
-        let detail = "groups counted again from the places";
+        let detail = "groups recounted from the placements";
         sheet.check(case, "no_violation", none_of(&violations, detail));
         let over = over_capacity(fleet);
         let detail = "hosts and their NUMA nodes recounted at the end";
         sheet.check(case, "nothing_over_capacity", none_of(&over, detail));
         let invariants = fleet.check_invariants();
         sheet.check(case, "invariants", invariants.map(|()| "at the end".to_owned()));
-        let detail = "a plain scan found no host for any of them either";
+        let detail = "a full scan also found no host for any refused request";
         sheet.check(case, "refusals_are_right", none_of(&self.wrong, detail));
         let answered = spent.decisions + spent.refused == self.trace.requests.len() as u64;
         let detail = format!("{} placed, {} refused", spent.decisions, spent.refused);

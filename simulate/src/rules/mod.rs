@@ -42,7 +42,7 @@ pub enum RulesError {
     Trace(#[from] TraceError),
     #[error(transparent)]
     Engine(#[from] EngineError),
-    #[error("the {0} trace has no rules; give huawei:HOSTS,RACKS,REQUESTS or none")]
+    #[error("the {0} trace has no rules; use huawei:HOSTS,RACKS,REQUESTS or omit the trace")]
     NoRules(&'static str),
 }
 
@@ -59,8 +59,9 @@ pub fn run(options: &Options) -> Result<Sheet, RulesError> {
 fn by_kind(options: &Options) -> Result<Sheet, RulesError> {
     let Options { hosts, vms, seed, strategy, batch, .. } = *options;
     let about = format!(
-        "{hosts} hosts in racks of 16, {vms} container VMs in groups of ten, 85 % full, coming and \
-         going; strategy {strategy:?}, {batch} decisions a command; in memory, no log, no network"
+        "{hosts} hosts in racks of 16, {vms} container VMs in groups of ten, 85 % full, with \
+         churn; strategy {strategy:?}, {batch} decisions per command; in memory, no log, no \
+         network"
     );
     let mut sheet = Sheet::new(BENCH, about);
     let mut plain = None;
@@ -82,7 +83,8 @@ fn by_kind(options: &Options) -> Result<Sheet, RulesError> {
             sheet.figure(case, "unwanted_pairs", referee.unwanted as f64, "count");
         }
         measured.check(&mut sheet, case);
-        let detail = "every place judged as it was made, without the engine's code";
+        let detail =
+            "every placement checked when it was made, by code independent of the scheduler";
         sheet.check(case, "no_violation", crate::checks::none_of(&referee.violations, detail));
     }
     let cases: Vec<String> = Kind::ALL.iter().map(|kind| kind.name().to_owned()).collect();

@@ -240,7 +240,11 @@ impl Clients {
                     let held = events.any(|event| event.subject == Subject::Reservation(id));
                     drop(truth);
                     if !held {
-                        witness.object(|| format!("client {number} was promised {id}, never held"));
+                        witness.object(|| {
+                            format!(
+                                "client {number} was acknowledged {id}, which was never reserved"
+                            )
+                        });
                     }
                     client.made.reservations.push(id);
                 }
@@ -335,7 +339,10 @@ impl Clients {
         drop(truth);
         if !stands {
             witness.object(|| {
-                format!("client {number} was told of its command at {index}, which is another")
+                format!(
+                    "client {number} was acknowledged at index {index}, which holds a different \
+                     command"
+                )
             });
         }
         let client = &mut self.clients[number];
@@ -388,7 +395,9 @@ impl Clients {
         drop(truth);
         if !same {
             let id = scheduler.id;
-            witness.object(|| format!("a watch on replica {id} after {since} misses or repeats"));
+            witness.object(|| {
+                format!("a watch on replica {id} after {since} misses or repeats events")
+            });
         }
         Heard::Done
     }

@@ -85,9 +85,14 @@ impl Datastore {
         let id = mount.volume;
         let mut others = self.users(id).filter(|(other, _)| *other != container);
         if let Some((other, _)) = others.find(|(_, writes)| *writes || !mount.read_only) {
-            return Some(format!("one of them writes, and {} runs with it", other.short()));
+            return Some(format!(
+                "it shares the volume with {}, and one of them writes",
+                other.short()
+            ));
         }
-        let Some(volume) = &mount.found else { return Some("nobody said what it is".to_owned()) };
+        let Some(volume) = &mount.found else {
+            return Some("the assignment does not describe the volume".to_owned());
+        };
         match self.disks.get(&id) {
             None if volume.state == VolumeState::Planned => None,
             None => Some("its disk is missing".to_owned()),

@@ -215,7 +215,7 @@ impl Host {
                 self.outbox.keep(last);
                 if self.roll.take_if(|roll| *roll <= last).is_some() {
                     self.obedience.told();
-                    let reason = "what runs here had to be told first".to_owned();
+                    let reason = "the running VMs had to be reported first".to_owned();
                     output.messages.push(FromNode::WholeWanted { reason });
                 }
             }
@@ -236,7 +236,7 @@ impl Host {
         let (generation, floor) = (assignment.generation, self.obedience.floor());
         if self.floor.is_some_and(|kept| generation < kept.generation) {
             let id = self.id;
-            around.witness.object(|| format!("{id} obeys {generation:?} after a newer one"));
+            around.witness.object(|| format!("{id} applies {generation:?} after a newer one"));
         }
         self.floor = floor;
         if std::mem::take(&mut self.first) {

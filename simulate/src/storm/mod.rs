@@ -204,7 +204,7 @@ fn sickness(world: &World, calm_since: u64) -> Option<String> {
     let fleet = &truth.fleet;
     let last = truth.last_index();
     if last <= calm_since {
-        return Some("no command was taken since".to_owned());
+        return Some("no command was accepted since the faults ended".to_owned());
     }
     let mut leaders = 0;
     for (replica, seat) in &world.seats {
@@ -220,7 +220,7 @@ fn sickness(world: &World, calm_since: u64) -> Option<String> {
         return Some(format!("{leaders} replicas lead"));
     }
     if !world.clients.are_quiet() {
-        return Some("a client has no answer".to_owned());
+        return Some("a client has no response".to_owned());
     }
     let absent = fleet.hosts().find(|host| match host.state {
         HostState::Connected { .. } => host.maintenance,
@@ -245,13 +245,14 @@ fn sickness(world: &World, calm_since: u64) -> Option<String> {
         }
     }
     if let Some(volume) = fleet.volumes().find(|volume| volume.state == VolumeState::Removing) {
-        return Some(format!("the disk of {} is there and nobody wants it", volume.id));
+        return Some(format!("the disk of {} is orphaned", volume.id));
     }
     if let Some(vm) = fleet.unplaced().find(|vm| has_place(fleet, vm)) {
         let id = vm.id.short();
-        return Some(format!("container VM {id} has a place now and is still {:?}", vm.state));
+        return Some(format!("container VM {id} can be placed but is still {:?}", vm.state));
     }
-    (should_run != world.datastore.live().collect()).then(|| "something else runs".to_owned())
+    (should_run != world.datastore.live().collect())
+        .then(|| "the running VMs differ from the fleet".to_owned())
 }
 
 #[cfg(test)]

@@ -92,7 +92,8 @@ impl StateMachine for Witnessed {
             let same = line.bytes == bytes && line.time_ms == time_ms;
             let alike = line.answer == answer && line.hash == hash;
             if truth.broken.is_none() && !(same && alike) {
-                let what = if same { "to another effect" } else { "another command" };
+                let what =
+                    if same { "a command with a different result" } else { "another command" };
                 truth.broken = Some(format!("replica {replica} applied {what} at {:?}", self.at));
             }
             return answer;
@@ -131,7 +132,7 @@ impl StateMachine for Witnessed {
         if !same {
             let replica = self.replica;
             self.witness
-                .object(|| format!("replica {replica}: snapshot {index} is of another state"));
+                .object(|| format!("replica {replica}: snapshot {index} has a different state"));
         }
         Ok(())
     }

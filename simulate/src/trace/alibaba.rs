@@ -62,7 +62,7 @@ fn size(row: &Row<'_>, cpu: usize, memory: usize) -> Result<Resources, TraceErro
     let cpus: u32 = row.number(cpu)?;
     let mib: u64 = row.number(memory)?;
     if mib > MEMORY_MIB_MAX {
-        return Err(row.not(memory, "an amount of MiB that a machine can have"));
+        return Err(row.not(memory, "a plausible memory size in MiB"));
     }
     Ok(Resources { cpu: MilliCpus(cpus.into()), memory: Bytes::mib(mib) })
 }

@@ -77,7 +77,7 @@ impl Table {
             }
             if width > header.width || record.len() < header.width {
                 let trouble =
-                    format!("it has {} fields, and the header {}", record.len(), header.width);
+                    format!("it has {} fields, but the header has {}", record.len(), header.width);
                 return Err(TraceError::Line { path, line, trouble });
             }
             let record = StringRecord::from_byte_record_lossy(record);

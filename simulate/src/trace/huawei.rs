@@ -69,7 +69,7 @@ impl Host {
     fn read(row: &Row<'_>, racks: &BTreeMap<String, String>) -> Result<Host, TraceError> {
         let id = row.number(0)?;
         let rack = racks.get(&format!("host-{id}"));
-        let rack = rack.ok_or_else(|| row.not(0, "a host of which the racks' file speaks"))?;
+        let rack = rack.ok_or_else(|| row.not(0, "a host listed in the racks file"))?;
         let node = |cores, memory| -> Result<Resources, TraceError> {
             let cores: u32 = row.number(cores)?;
             Ok(Resources { cpu: MilliCpus::whole(cores.into()), memory: row.gib(memory)? })
@@ -107,7 +107,7 @@ impl Request {
                 let domain = row.label(5)?.ok_or_else(|| row.not(5, "a domain"))?;
                 Some(Grouped::FaultDomain { group: group()?, domain })
             }
-            _ => return Err(row.not(3, "affinity, anti-affinity, fault_domain or nothing")),
+            _ => return Err(row.not(3, "affinity, anti-affinity, fault_domain or empty")),
         };
         let size = Resources { cpu: MilliCpus::whole(cpus.into()), memory: row.gib(1)? };
         Ok(Request { size, numa, rule })

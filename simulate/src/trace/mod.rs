@@ -45,8 +45,7 @@ pub enum Trace {
 #[derive(Debug, thiserror::Error)]
 pub enum TraceError {
     #[error(
-        "`{0}` names no trace: write azure:FILE, huawei:HOSTS,RACKS,REQUESTS or \
-         alibaba:NODES,PODS"
+        "`{0}` is not a trace; use azure:FILE, huawei:HOSTS,RACKS,REQUESTS or alibaba:NODES,PODS"
     )]
     Source(String),
     #[error("cannot open {}", path.display())]
@@ -61,7 +60,7 @@ pub enum TraceError {
     Line { path: PathBuf, line: u64, trouble: String },
     #[error("{} line {line} column `{column}`: `{value}` is not {wanted}", path.display())]
     Value { path: PathBuf, line: u64, column: &'static str, value: String, wanted: &'static str },
-    #[error("{} holds no row", path.display())]
+    #[error("{} has no rows", path.display())]
     Empty { path: PathBuf },
 }
 

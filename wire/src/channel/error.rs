@@ -3,9 +3,9 @@
 /// The message was not taken.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Full {
-    #[error("the channel's window is full; send again when the peer has taken some")]
+    #[error("the channel's window is full; retry after the peer has acknowledged messages")]
     Window,
-    #[error("message of {length} bytes is over the channel's limit of {limit}")]
+    #[error("message of {length} bytes exceeds the channel's limit of {limit}")]
     TooLong { length: usize, limit: usize },
 }
 
@@ -14,10 +14,10 @@ pub enum Full {
 pub enum ChannelError {
     /// On a host: connect again, or call `reconnected` with a new nonce on the same pipe. On a
     /// guest: nothing to do, the channel tells the host by itself.
-    #[error("the channel is out of step, the host has to say hello again")]
+    #[error("the channel is out of sync; the host must repeat the handshake")]
     OutOfStep,
-    #[error("the guest forgot this channel, it is not the guest that it was")]
+    #[error("the guest has lost the state of this channel; it is not the same guest as before")]
     GuestForgot,
-    #[error("the peer speaks channel protocol {min} to {max}, which this build does not")]
+    #[error("the peer uses channel protocol {min} to {max}, which this build does not support")]
     Protocol { min: u16, max: u16 },
 }

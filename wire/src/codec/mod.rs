@@ -17,11 +17,11 @@ use serde::de::DeserializeOwned;
 /// Why bytes are not a value of the wanted type.
 #[derive(Debug, thiserror::Error)]
 pub enum CodecError {
-    #[error("message of {length} bytes is over its limit of {limit}")]
+    #[error("message of {length} bytes exceeds the limit of {limit}")]
     TooLong { length: usize, limit: usize },
-    #[error("message has {0} bytes after its end; the two sides disagree about its form")]
+    #[error("message has {0} trailing bytes; the two sides disagree about its format")]
     TrailingBytes(usize),
-    #[error("message is not well formed")]
+    #[error("message is malformed")]
     Malformed(#[source] DecodeError),
 }
 

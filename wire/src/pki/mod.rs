@@ -48,32 +48,39 @@ pub enum PkiError {
         #[source]
         source: io::Error,
     },
-    #[error("{0} is there already; load that authority or choose another directory")]
+    #[error("{0} already exists; use that certificate authority or choose another directory")]
     AlreadyThere(PathBuf),
-    #[error("{0:?} cannot name a cell or a peer; use letters, digits, dots, dashes, underscores")]
+    #[error(
+        "{0:?} is not a valid cell or peer name; use letters, digits, dots, dashes and underscores"
+    )]
     BadName(String),
-    #[error("{0:?} is neither a DNS name nor an address")]
+    #[error("{0:?} is neither a DNS name nor an IP address")]
     BadAlternativeName(String),
-    #[error("identity {identity} belongs to another cell, this authority is of {ours}")]
+    #[error(
+        "identity {identity} belongs to another cell; this certificate authority is for {ours}"
+    )]
     WrongCell { identity: Identity, ours: String },
-    #[error("{0} is no authority that berth made")]
+    #[error("{0} is not a certificate authority created by berth")]
     NotOurs(PathBuf),
-    #[error("{0} holds no certificate to the key beside it; restore both from one backup")]
+    #[error(
+        "{0} contains no certificate that matches the key next to it; restore both from the same \
+         backup"
+    )]
     KeyMismatch(PathBuf),
     #[error(
-        "the authority in {0} is being rotated already; once every process has a new certificate, \
-         finish that"
+        "the certificate authority in {0} is already being rotated; finish the rotation once \
+         every process has a new certificate"
     )]
     Rotating(PathBuf),
-    #[error("the authority in {0} is not being rotated; begin first")]
+    #[error("the certificate authority in {0} is not being rotated; begin a rotation first")]
     NotRotating(PathBuf),
-    #[error("the rotation of the authority in {0} was cut off; begin it again")]
+    #[error("the rotation of the certificate authority in {0} was interrupted; begin it again")]
     CutOff(PathBuf),
-    #[error("the certificate to renew cannot be read")]
+    #[error("cannot read the certificate to renew")]
     NotRenewable,
-    #[error("this machine gives no random numbers")]
+    #[error("cannot get random numbers from the operating system")]
     NoRandomness,
-    #[error("certificate could not be made")]
+    #[error("cannot create the certificate")]
     Certificate(#[from] rcgen::Error),
 }
 

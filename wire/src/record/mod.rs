@@ -76,13 +76,13 @@ pub struct RecordError {
 pub enum Damage {
     #[error("no record begins there")]
     NoMagic,
-    #[error("stream {0} is not known")]
+    #[error("unknown stream {0}")]
     UnknownStream(u8),
-    #[error("a record of {0} bytes is over the limit")]
+    #[error("a record of {0} bytes exceeds the limit")]
     TooLong(u32),
     #[error("the checksum is wrong")]
     Checksum,
-    #[error("record {found} follows, expected was {expected}")]
+    #[error("found record {found}, expected record {expected}")]
     Sequence { expected: u64, found: u64 },
 }
 

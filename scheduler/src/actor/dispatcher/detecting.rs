@@ -103,7 +103,7 @@ impl Dispatcher {
                 Step::Stalled { ms } => {
                     tracing::warn!(
                         ms,
-                        "this leader stood still; timers of silent hosts begin anew"
+                        "this leader stalled; restarting the timers of unresponsive hosts"
                     );
                     self.metrics.availability.stalls.inc();
                 }
@@ -119,12 +119,12 @@ impl Dispatcher {
             match proposer.propose_urgent(principal, command.clone()).await.map(|done| done.change)
             {
                 Ok(Change::HostChanged { host }) => {
-                    tracing::warn!(%host, ?command, "an incident is dealt with");
+                    tracing::warn!(%host, ?command, "incident step recorded");
                     metrics.step_taken(command.name());
                 }
                 Ok(_) => {}
                 Err(error) => {
-                    tracing::warn!(?command, %error, "a step of an incident was not recorded")
+                    tracing::warn!(?command, %error, "cannot record an incident step")
                 }
             }
         }
@@ -135,11 +135,11 @@ impl Dispatcher {
         let declare = self.record(CommandBody::DeclareDead { incident, proof: Proof::Command });
         let metrics = self.metrics.availability.clone();
         let switching = async move {
-            tracing::warn!(host, incident, "the host's fence command is run");
+            tracing::warn!(host, incident, "running the host's fence command");
             match fence_command::run(&words, &host).await {
                 Ok(()) => declare.await,
                 Err(error) => {
-                    tracing::error!(host, incident, %error, "the host could not be switched off");
+                    tracing::error!(host, incident, %error, "the fence command failed to power off the host");
                     metrics.fence_commands_failed.inc();
                 }
             }

@@ -161,7 +161,11 @@ impl Dispatcher {
             self.detecting.forget();
             match reign {
                 Reign::Ours { term } => {
-                    tracing::info!(term, hosts = fleet.hosts().len(), "this scheduler leads");
+                    tracing::info!(
+                        term,
+                        hosts = fleet.hosts().len(),
+                        "this scheduler is the leader"
+                    );
                     self.liveness.restart(connected(&fleet));
                     self.seen = fleet.index();
                 }
@@ -199,10 +203,10 @@ impl Dispatcher {
         let (missing, heard): (Vec<HostId>, Vec<HostId>) = hosts.partition(is_missing);
         let incarnation = fleet.incarnation().0;
         if call.is_some() {
-            tracing::info!(incarnation, ?heard, ?missing, "the roll call begins");
+            tracing::info!(incarnation, ?heard, ?missing, "roll call started");
         } else {
             // Those that were given up, and who answered and is cut off again.
-            tracing::info!(incarnation, ?heard, ?missing, "the roll call is over");
+            tracing::info!(incarnation, ?heard, ?missing, "roll call finished");
         }
     }
 
@@ -270,14 +274,14 @@ impl Dispatcher {
             |outcome: Result<Done, ProposeFailure>, actor, _| {
                 actor.expiring = false;
                 if let Err(error) = outcome {
-                    tracing::warn!(%error, "reservations wait for their end; trying again");
+                    tracing::warn!(%error, "cannot expire reservations; retrying");
                 }
             },
         ));
     }
 
     fn silence(&mut self, host: HostId, context: &mut Context<Self>) {
-        tracing::warn!(%host, "nothing was heard of the host past the timer");
+        tracing::warn!(%host, "host is unresponsive: heartbeat timed out");
         self.metrics.hosts_silenced.inc();
         if let Some(session) = self.sessions.remove(&host) {
             self.mailbox.post(&session.address, End::Silent);
@@ -296,7 +300,9 @@ impl Dispatcher {
                     }
                 }
                 // The timer names the host again a full time later.
-                Err(error) => tracing::warn!(%host, %error, "silence could not be recorded"),
+                Err(error) => {
+                    tracing::warn!(%host, %error, "cannot record that the host is unresponsive")
+                }
             },
         ));
     }

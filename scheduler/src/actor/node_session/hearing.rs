@@ -31,7 +31,7 @@ impl NodeSession {
             }
             FromNode::Report(report) => {
                 if self.reports.len() == REPORTS_MAX {
-                    tracing::warn!(host = %self.host, "node reports faster than the log takes");
+                    tracing::warn!(host = %self.host, "node sends reports faster than the log commits them");
                     return self.end("broken", context);
                 }
                 self.reports.push_back(report);
@@ -48,7 +48,7 @@ impl NodeSession {
                 }
             }
             FromNode::WholeWanted { reason } => {
-                tracing::warn!(host = %self.host, %reason, "node wants its assignment whole");
+                tracing::warn!(host = %self.host, %reason, "node requested its full assignment");
                 self.sent = None;
                 self.refresh(context);
             }
@@ -84,7 +84,7 @@ impl NodeSession {
                     actor.report(context);
                 }
                 Err(error) => {
-                    tracing::warn!(host = %actor.host, %error, "report was not committed");
+                    tracing::warn!(host = %actor.host, %error, "cannot commit a node report");
                     actor.end("broken", context);
                 }
             }
@@ -109,7 +109,7 @@ impl NodeSession {
             match outcome {
                 Ok(_) => actor.record_facts(context),
                 Err(error) => {
-                    tracing::warn!(host = %actor.host, %error, "facts were not recorded");
+                    tracing::warn!(host = %actor.host, %error, "cannot record host facts");
                     actor.end("broken", context);
                 }
             }

@@ -188,7 +188,7 @@ impl NodeSession {
                 actor.end("closed", context);
             }
             Err(error @ ProposeFailure::Trouble(_)) => {
-                tracing::warn!(host = %actor.host, %error, "registration was not committed");
+                tracing::warn!(host = %actor.host, %error, "cannot commit a node registration");
                 actor.end("closed", context);
             }
         }));
@@ -222,7 +222,7 @@ impl NodeSession {
 
     fn send(&mut self, message: FromScheduler, context: &mut Context<Self>) {
         if self.outbox.try_send(message).is_err() {
-            tracing::warn!(host = %self.host, "node does not read");
+            tracing::warn!(host = %self.host, "node is not reading its messages: the send queue is full");
             self.end("broken", context);
         }
     }
@@ -257,7 +257,7 @@ impl StreamHandler<Result<FromNode, LinkError>> for NodeSession {
         match item {
             Ok(message) => self.received(message, context),
             Err(error) => {
-                tracing::info!(host = %self.host, %error, "node session broke");
+                tracing::info!(host = %self.host, %error, "node session failed");
                 self.end("broken", context);
             }
         }
@@ -321,13 +321,13 @@ async fn write(mut sender: LinkSender, mut messages: mpsc::Receiver<FromSchedule
         match tokio::time::timeout(SEND_TIMEOUT, sender.send(&message)).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => {
-                tracing::debug!(%error, "message to a node was not sent");
+                tracing::debug!(%error, "cannot send a message to a node");
                 return;
             }
             Err(_) => return,
         }
     }
     if let Ok(Err(error)) = tokio::time::timeout(SEND_TIMEOUT, sender.close()).await {
-        tracing::debug!(%error, "link to a node was not closed in order");
+        tracing::debug!(%error, "link to a node did not close cleanly");
     }
 }

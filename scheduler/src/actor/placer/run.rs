@@ -258,7 +258,7 @@ impl Placer {
                     tracing::debug!(%request, items, revision, seconds, "placement request answered");
                 }
                 Err(PlaceTrouble::Unknown) => {
-                    tracing::warn!(%request, seconds, "fate of a placement request is unknown");
+                    tracing::warn!(%request, seconds, "outcome of a placement request is unknown");
                 }
                 Err(trouble) => {
                     tracing::debug!(%request, ?trouble, seconds, "placement request failed");
@@ -285,7 +285,7 @@ fn made(explained: Result<Explained, tokio::task::JoinError>) -> Event {
         Ok(explained) => Event::Explained(explained),
         // Only at the end of the runtime, or by a panic, which the desk's guard would have seen.
         Err(error) => {
-            tracing::error!(%error, "an explanation was not made");
+            tracing::error!(%error, "cannot compute a placement explanation");
             Event::Turn
         }
     }

@@ -31,14 +31,22 @@ impl Fleet {
 /// Whether a place names what the demand needs named, no more and no less.
 pub(in super::super) fn check_shape(demand: &Demand, place: &Place) -> Result<(), Rejection> {
     if place.delta.is_some() != (demand.disk > Bytes::ZERO) {
-        return Err(invalid("place", "delta", "a datastore for the delta if there is one"));
+        return Err(invalid(
+            "place",
+            "delta",
+            "must name a datastore for the delta disk if there is one",
+        ));
     }
     if place.disks.len() != demand.disks.len() {
         let got = place.disks.len().to_string();
-        return Err(invalid("place", &got, "one datastore for each disk of the demand"));
+        return Err(invalid("place", &got, "must name one datastore for each disk of the demand"));
     }
     if demand.numa.is_none() && place.numa != NumaNodes::NONE {
-        return Err(invalid("place", "numa", "NUMA nodes only for a demand that binds to them"));
+        return Err(invalid(
+            "place",
+            "numa",
+            "NUMA nodes are allowed only for a demand with NUMA binding",
+        ));
     }
     Ok(())
 }
@@ -51,18 +59,19 @@ impl<'a> Disks<'a> {
 
 fn check_sizes(demand: &Demand) -> Result<(), Rejection> {
     if demand.cpu == MilliCpus::ZERO {
-        return Err(invalid("cpu demand", "0", "more than zero"));
+        return Err(invalid("cpu demand", "0", "must be greater than zero"));
     }
     if demand.memory == Bytes::ZERO && demand.machine_memory.is_none() {
-        return Err(invalid("memory demand", "0", "more than zero"));
+        return Err(invalid("memory demand", "0", "must be greater than zero"));
     }
     if demand.machine_memory.is_some_and(|whole| whole < demand.memory || whole == Bytes::ZERO) {
-        let rule = "more than zero, and no less than the container's memory";
-        return Err(invalid("machine memory", &demand.memory_class().to_string(), rule));
+        let rule = "must be greater than zero and at least the container's memory";
+        return Err(invalid("VM memory size", &demand.memory_class().to_string(), rule));
     }
     if demand.memory_reservation > demand.memory_class() {
         let value = demand.memory_reservation.to_string();
-        let rule = format!("at most the container VM's memory of {}", demand.memory_class());
+        let rule =
+            format!("must be at most the container VM's memory of {}", demand.memory_class());
         return Err(invalid("memory reservation", &value, &rule));
     }
     if demand.numa.is_some_and(|width| !(1..=2).contains(&width)) {
@@ -84,16 +93,16 @@ fn check_sizes(demand: &Demand) -> Result<(), Rejection> {
 
 fn check_named(demand: &Demand) -> Result<(), Rejection> {
     if demand.disks.len() > Demand::DISKS_MAX {
-        let rule = format!("at most {}", Demand::DISKS_MAX);
+        let rule = format!("at most {} are allowed", Demand::DISKS_MAX);
         return Err(invalid("number of disks", &demand.disks.len().to_string(), &rule));
     }
     let mut names = BTreeSet::new();
     for disk in &demand.disks {
         if disk.name.is_empty() || disk.name.len() > 255 || !names.insert(&disk.name) {
-            return Err(invalid("disk name", &disk.name, "1 to 255 characters, each once"));
+            return Err(invalid("disk name", &disk.name, "must be 1 to 255 characters and unique"));
         }
         if disk.size == Bytes::ZERO {
-            return Err(invalid("disk size", "0", "more than zero"));
+            return Err(invalid("disk size", "0", "must be greater than zero"));
         }
     }
     let labels = demand.disks.iter().map(|disk| disk.labels.len());
@@ -104,12 +113,13 @@ fn check_named(demand: &Demand) -> Result<(), Rejection> {
         demand.datastore_labels.len(),
     ];
     if let Some(most) = labels.chain(counts).max().filter(|most| *most > NAMED_MAX) {
-        let rule = format!("at most {NAMED_MAX} labels, networks and resources of each");
+        let rule =
+            format!("at most {NAMED_MAX} each of labels, networks and resources are allowed");
         return Err(invalid("demand", &most.to_string(), &rule));
     }
     match demand.resources.iter().find(|(name, amount)| name.is_empty() || **amount == 0) {
         Some((name, _)) => {
-            Err(invalid("resource demand", name, "a name, and an amount of more than zero"))
+            Err(invalid("resource demand", name, "needs a name and an amount greater than zero"))
         }
         None => Ok(()),
     }

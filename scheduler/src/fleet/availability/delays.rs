@@ -20,7 +20,9 @@ impl Fleet {
             return Err(Rejection::Invalid {
                 what: "value of the label berth.ha.after".to_owned(),
                 value: spec.labels.get("berth.ha.after").cloned().unwrap_or_default(),
-                rule: "in seconds, such as db:90s, until all schedulers are upgraded".to_owned(),
+                rule:
+                    "delays must be in seconds, such as db:90s, until all schedulers are upgraded"
+                        .to_owned(),
             });
         }
         spec.demand.host_labels.insert(DEVICES_LABEL.to_owned(), KNOWN.to_owned());

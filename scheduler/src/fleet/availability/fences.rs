@@ -131,10 +131,14 @@ impl Fleet {
     pub(in crate::fleet) fn declare_dead(&mut self, at: At, number: u64, proof: Proof) -> Answer {
         let incident = self.silence(number)?;
         if !matches!(proof, Proof::Command | Proof::Operator) {
-            return Err(invalid("proof that a host is off", proof.name(), "command or operator"));
+            return Err(invalid(
+                "proof that a host is off",
+                proof.name(),
+                "must be command or operator",
+            ));
         }
         if incident.finding == Finding::DatastoreLost {
-            return Err(invalid("incident", &number.to_string(), "one whose host is silent"));
+            return Err(invalid("incident", &number.to_string(), "its host must be unresponsive"));
         }
         let host = incident.host;
         if [Some(proof), Some(Proof::Operator)].contains(&incident.off) {

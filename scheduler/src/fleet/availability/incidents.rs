@@ -125,8 +125,8 @@ impl Fleet {
         let incident = self.silence(number)?;
         let (host, is_news) = (incident.host, incident.finding != finding);
         if is_news && [finding, incident.finding].contains(&Finding::DatastoreLost) {
-            let rule =
-                "datastore-lost for a host that is connected, another for one that is silent";
+            let rule = "must be datastore-lost for a connected host, and any other value for an \
+                 unresponsive host";
             return Err(invalid("finding", finding.name(), rule));
         }
         evidence.truncate(EVIDENCE_MAX);
@@ -151,7 +151,13 @@ impl Fleet {
     /// The incident, if its host is still silent, or still lacks a datastore.
     pub(super) fn silence(&self, number: u64) -> Result<&Incident, Rejection> {
         let incident = self.incident(number).filter(|incident| incident.ended.is_none());
-        incident.ok_or_else(|| invalid("incident", &number.to_string(), "one whose host is silent"))
+        incident.ok_or_else(|| {
+            invalid(
+                "incident",
+                &number.to_string(),
+                "it must be open, and its host must be unresponsive",
+            )
+        })
     }
 
     pub(super) fn change_incident(

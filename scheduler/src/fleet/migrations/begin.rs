@@ -52,7 +52,11 @@ impl Fleet {
                     }
                 }
                 Cause::Found => {
-                    return Err(invalid("cause of a migration", "found", "one to ask for"));
+                    return Err(invalid(
+                        "migration cause",
+                        "found",
+                        "this cause cannot be requested",
+                    ));
                 }
             }
         }
@@ -82,7 +86,7 @@ impl Fleet {
 
     /// The same for all who have the volume.
     pub(in crate::fleet) fn check_users_at_rest(&self, id: VolumeId) -> Result<(), Rejection> {
-        let what = "have a volume resized or worked on";
+        let what = "have a volume resized or run a volume job";
         self.volume_users(id).try_for_each(|vm| self.check_at_rest(vm, what))
     }
 
@@ -90,7 +94,10 @@ impl Fleet {
     pub(super) fn passages(&self, at: At, moves: &[Move]) -> Result<Vec<Passage>, Rejection> {
         let named: BTreeSet<ContainerId> = moves.iter().map(|one| one.container).collect();
         if named.len() != moves.len() || !(1..=Migration::AT_ONCE_MAX).contains(&moves.len()) {
-            let rule = format!("1 to {}, each of another container VM", Migration::AT_ONCE_MAX);
+            let rule = format!(
+                "must be 1 to {}, each for a different container VM",
+                Migration::AT_ONCE_MAX
+            );
             return Err(invalid("number of moves", &moves.len().to_string(), &rule));
         }
         let leaving = moves.iter().map(|one| self.leaving(at, *one));
@@ -196,8 +203,8 @@ impl Fleet {
         let beyond =
             datastores_of_vm(vm).into_iter().find(|id| !host.facts.datastores.contains_key(id));
         if let Some(datastore) = beyond.filter(|_| refusal.filter() == Filter::Datastores) {
-            let why = "only a live migration between hosts with the label berth.mirrors copies \
-                       disks; choose a host that reaches it, or stop it";
+            let why = "disks are copied only by a live migration between hosts with the label \
+                 berth.mirrors; choose a host that can reach the datastore, or stop the container";
             return self.disk_stays(host, datastore, why.to_owned());
         }
         Obstacle::Refused { host: host.facts.name.clone(), refusal }

@@ -53,7 +53,8 @@ impl Fleet {
         let stays = |id, why: String| self.disk_stays(host, id, why);
         let (mut demand, delta) = (one.demand.clone(), is_beyond(&one.delta));
         if delta && demand.datastore.is_some() {
-            let why = "it asked for that datastore; make it anew without that, or stop it";
+            let why = "the container is pinned to that datastore; recreate it without the pin, or stop \
+                 it";
             return Err(stays(one.delta, why.to_owned()));
         }
         if delta && self.awaits_clearing(host, one.vm.id) {
@@ -169,16 +170,18 @@ impl Fleet {
     /// Why a volume cannot go along, and what to do instead.
     fn holds_back(&self, volume: &Volume, writes: bool) -> Option<String> {
         let why = if !volume.snapshots.is_empty() {
-            "has snapshots, which a migration does not copy; drop them"
+            "has snapshots, which a migration does not copy; remove them"
         } else if self.volume_users(volume.id).nth(1).is_some() {
-            "is another container's too; remove that"
+            "is also used by another container; remove that container"
         } else if !writes {
-            "is only read, and so not mirrored; mount it for writing"
+            "is mounted read-only, so it is not mirrored; mount it read-write"
         } else {
             return None;
         };
         let name = &volume.name;
-        Some(format!("its volume {name} {why}, or stop it and move the volume by itself"))
+        Some(format!(
+            "its volume {name} {why}, or stop the container and move the volume separately"
+        ))
     }
 
     /// Whether an earlier delta of it is still to be deleted by this host, or where this host reaches.

@@ -33,7 +33,7 @@ impl Fleet {
     ) -> Answer {
         let host = self.host(id).ok_or(Rejection::NoSuchHost)?;
         if !is_connected(&host.state) {
-            let rule = "one whose node is connected; a silent one can be drained or fenced";
+            let rule = "its node must be connected; drain or fence an unresponsive host instead";
             return Err(invalid("host to shut down", &host.facts.name, rule));
         }
         let policy = match policy.unwrap_or(self.availability_policy(host.cluster).shutdown) {

@@ -129,7 +129,7 @@ fn check_spec(spec: &RuleSpec) -> Result<(), Rejection> {
 
 pub(in super::super) fn check_selector(selector: &Selector) -> Result<(), Rejection> {
     if selector.terms.len() > Selector::TERMS_MAX {
-        let rule = format!("at most {}", Selector::TERMS_MAX);
+        let rule = format!("at most {} are allowed", Selector::TERMS_MAX);
         return Err(invalid("number of terms", &selector.terms.len().to_string(), &rule));
     }
     for term in &selector.terms {
@@ -139,7 +139,11 @@ pub(in super::super) fn check_selector(selector: &Selector) -> Result<(), Reject
                 check_text("label", name)?;
                 check_count("values of a label", values.len())?;
                 if values.iter().any(|value| value.len() > TEXT_MAX) {
-                    return Err(invalid("label value", "too long", "at most 255 characters"));
+                    return Err(invalid(
+                        "label value",
+                        "too long",
+                        "must be at most 255 characters",
+                    ));
                 }
             }
         }
@@ -153,7 +157,7 @@ fn check_texts<'a>(
 ) -> Result<(), Rejection> {
     let texts = texts.into_iter();
     if texts.len() > VALUES_MAX {
-        let rule = format!("at most {VALUES_MAX}");
+        let rule = format!("at most {VALUES_MAX} are allowed");
         return Err(invalid(&format!("number of {what}s"), &texts.len().to_string(), &rule));
     }
     texts.into_iter().try_for_each(|text| check_text(what, text))
@@ -163,7 +167,7 @@ fn check_count(what: &str, count: usize) -> Result<(), Rejection> {
     if count <= VALUES_MAX {
         return Ok(());
     }
-    let rule = format!("at most {VALUES_MAX}");
+    let rule = format!("at most {VALUES_MAX} are allowed");
     Err(invalid(&format!("number of {what}"), &count.to_string(), &rule))
 }
 
@@ -175,7 +179,7 @@ fn check_text(what: &str, text: &str) -> Result<(), Rejection> {
 }
 
 fn at_least_one(what: &str, count: u32) -> Result<(), Rejection> {
-    if count == 0 { Err(invalid(what, "0", "1 or more")) } else { Ok(()) }
+    if count == 0 { Err(invalid(what, "0", "must be at least 1")) } else { Ok(()) }
 }
 
 fn invalid(what: &str, value: &str, rule: &str) -> Rejection {

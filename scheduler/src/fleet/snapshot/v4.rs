@@ -273,7 +273,7 @@ pub(super) fn fleet_of(read: Read) -> Result<Fleet, FormatError> {
     for record in read.reservations {
         let id = record.id;
         let held = record.into_record(&wishes).ok_or_else(|| {
-            FormatError::Contradiction(format!("{id} has a wish that is not there"))
+            FormatError::Contradiction(format!("{id} refers to a missing placement spec"))
         })?;
         reservations.insert(id, Arc::new(held));
     }

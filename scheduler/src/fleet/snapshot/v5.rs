@@ -72,7 +72,9 @@ impl Storage {
         fleet.migrations = self.migrations.into();
         for id in self.shut {
             let datastore = fleet.datastores.get_mut(&id).ok_or_else(|| {
-                FormatError::Contradiction(format!("{id} is in maintenance and is not there"))
+                FormatError::Contradiction(format!(
+                    "{id} is listed as in maintenance but does not exist"
+                ))
             })?;
             Arc::make_mut(datastore).maintenance = true;
         }
@@ -103,7 +105,9 @@ pub(super) fn decode(payload: &[u8]) -> Result<Fleet, FormatError> {
     let mut fleet = v4::fleet_of(read)?;
     for Besides { container, comes_back, ended_before, failed_on } in besides {
         let vm = fleet.containers.get_mut(&container).ok_or_else(|| {
-            FormatError::Contradiction(format!("container VM {container} ran and is not there"))
+            FormatError::Contradiction(format!(
+                "container VM {container} has run data but does not exist"
+            ))
         })?;
         let vm = Arc::make_mut(vm);
         vm.comes_back = comes_back;

@@ -44,15 +44,15 @@ fn each_trouble_of_a_connected_host_raises_an_alarm_until_it_ends() {
     assert_eq!(alarm(&cell, 100), None);
     cell.host(2, troubled(2, &[102], &[(100, ReadOnly)]));
     cell.host(3, troubled(3, &[100, 103], &[(100, Slow)]));
-    let both = "host-2 finds it read-only; host-3 finds it slow";
+    let both = "host-2 reports it as read-only; host-3 reports it as slow";
     assert_eq!(alarm(&cell, 100).unwrap(), both);
     assert_eq!(alarm(&cell, 102), None);
     cell.apply(CommandBody::HostSilent { host: host_id(2) }).unwrap();
-    assert_eq!(alarm(&cell, 100).unwrap(), "host-3 finds it slow");
+    assert_eq!(alarm(&cell, 100).unwrap(), "host-3 reports it as slow");
     for n in 1..=3 {
         cell.host(n, troubled(n, &[100 + n], &[(100, Gone)]));
     }
-    let gone = "no host reaches it: host-1, host-2, host-3 find it gone";
+    let gone = "no host can reach it: host-1, host-2, host-3 report it as gone";
     assert_eq!(alarm(&cell, 100).unwrap(), gone);
     for n in 1..=3 {
         cell.host(n, storing(n, &[100, 100 + n]));
@@ -61,7 +61,7 @@ fn each_trouble_of_a_connected_host_raises_an_alarm_until_it_ends() {
     for n in 1..=6 {
         cell.host(n, troubled(n, &[100], &[(100, Slow)]));
     }
-    let many = "host-1, host-2, host-3, host-4 and 2 more find it slow";
+    let many = "host-1, host-2, host-3, host-4 and 2 more report it as slow";
     assert_eq!(alarm(&cell, 100).unwrap(), many);
 }
 
@@ -103,7 +103,7 @@ fn a_datastore_is_forgotten_once_nothing_needs_it() {
     let epoch = cell.run(1, 2);
     cell.exited(1, 2, epoch, 0);
     cell.apply(new_image(&[], 102)).unwrap();
-    assert_eq!(kept_by(&mut cell, 102), "host host-2, which reaches it");
+    assert_eq!(kept_by(&mut cell, 102), "host host-2, which is connected to it");
 
     cell.host(2, storing(2, &[100]));
     assert_eq!(kept_by(&mut cell, 102), "container VM vm-1");
@@ -123,7 +123,7 @@ fn a_datastore_is_forgotten_once_nothing_needs_it() {
     for n in 1..=2 {
         cell.host(n, storing(n, &[]));
     }
-    let image = format!("image {}, which no other datastore has", IMAGE.short());
+    let image = format!("image {}, which is on no other datastore", IMAGE.short());
     assert_eq!(kept_by(&mut cell, 100), image);
 
     // It was not gone for good.

@@ -193,7 +193,7 @@ fn a_policy_that_cannot_be_is_refused() {
     let mut cell = Cell::with_networks(1);
     for (new, rule) in [
         (keeping("some", new_network(3)), "drawn or all"),
-        (keeping("all", outer_network(3, true)), "none where a server gives addresses"),
+        (keeping("all", outer_network(3, true)), "not allowed on a network that uses DHCP"),
     ] {
         let refused = cell.create_network(new).unwrap_err().to_string();
         assert!(refused.ends_with(rule), "{refused}");

@@ -126,7 +126,7 @@ fn no_delta_goes_where_a_host_that_has_lost_the_datastore_is_still_to_delete_one
 fn what_is_not_copied_is_refused_by_name() {
     let mut cell = apart(2);
     let live = || migrate(&[(1, 2)], Live);
-    assert!(refusal(&mut cell, migrate(&[(1, 2)], Cold)).contains("only a live migration"));
+    assert!(refusal(&mut cell, migrate(&[(1, 2)], Cold)).contains("only by a live migration"));
     let shut = |maintenance| CommandBody::SetDatastoreMaintenance {
         datastore: store_id(102),
         maintenance,
@@ -135,7 +135,7 @@ fn what_is_not_copied_is_refused_by_name() {
     assert!(refusal(&mut cell, live()).contains("host-2 cannot run it"));
     cell.apply_as_system(shut(false)).unwrap();
     cell.create_spec(2, 101, mounting(&[(1, true)]));
-    assert!(refusal(&mut cell, live()).contains("volume data-1 is another container's too"));
+    assert!(refusal(&mut cell, live()).contains("volume data-1 is also used by another container"));
     let work = Box::new(VolumeWork::Snapshot { name: "one".to_owned(), keep: 0 });
     cell.apply(CommandBody::StartVolumeJob { id: volume_id(1), work }).unwrap();
     let taken = VolumeSnapshot { name: "one".to_owned(), taken_at: Timestamp(1) };

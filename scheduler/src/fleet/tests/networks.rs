@@ -135,7 +135,7 @@ fn a_subnet_in_which_no_machine_can_be_is_refused() {
         ipv6.map(|text| NewNetwork { subnet6: Some(text.parse().unwrap()), ..new_network(3) });
     for new in ipv4.into_iter().chain(ipv6) {
         let refused = cell.create_network(new).unwrap_err().to_string();
-        assert!(refused.contains("one that machines can be in"), "{refused}");
+        assert!(refused.contains("must be outside "), "{refused}");
     }
     let subnet = Some("223.255.255.0/24".parse().unwrap());
     let subnet6 = Some("2001:db8::/64".parse().unwrap());
@@ -198,13 +198,13 @@ fn a_restored_cell_can_be_told_of_each_container_with_its_networks() {
         ..attached(vec![called(4000)], Vec::new())
     };
     let refused = cell.apply(new_container(1, described(895 << 10))).unwrap_err();
-    assert!(refused.to_string().contains("at most 917504 bytes together"), "{refused}");
+    assert!(refused.to_string().contains("at most 917504 bytes in total"), "{refused}");
     cell.create_spec(1, 100, described(885 << 10));
     cell.apply(connect(1, nic(2))).unwrap();
     let labels = [("note".to_owned(), "x".repeat(15 << 10))].into();
     cell.create_network(NewNetwork { labels, ..new_network(3) }).unwrap();
     let refused = cell.apply(connect(1, nic(3))).unwrap_err();
-    assert!(refused.to_string().contains("at most 917504 bytes together"), "{refused}");
+    assert!(refused.to_string().contains("at most 917504 bytes in total"), "{refused}");
     assert_eq!(cell.attachments(1).nics.len(), 2);
 }
 
@@ -229,7 +229,10 @@ fn what_runs_comes_to_networks_and_leaves_them() {
     assert_eq!(told_to_node, [(0, "net-1".to_owned()), (1, "net-2".to_owned())]);
 
     let again = cell.apply(connect(1, nic(2))).unwrap_err();
-    assert!(again.to_string().contains("container vm-1, which is on it already"), "{again}");
+    assert!(
+        again.to_string().contains("container vm-1, which is already connected to it"),
+        "{again}"
+    );
     assert!(matches!(cell.apply(remove_network(1)), Err(Rejection::InUse { .. })));
     cell.apply(disconnect(1, 1)).unwrap();
     assert!(matches!(cell.apply(disconnect(1, 1)), Err(Rejection::Invalid { .. })));

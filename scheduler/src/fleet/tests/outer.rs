@@ -163,7 +163,7 @@ fn an_address_that_a_server_gave_is_held_like_any_other() {
 
     let named = Nic { address: Ipv4Addr::new(10, 3, 0, 4), fixed: true, ..nic(3) };
     let refused = cell.apply(new_container(4, attached(vec![named], Vec::new()))).unwrap_err();
-    assert!(refused.to_string().contains("a server gives them on network net-3"), "{refused}");
+    assert!(refused.to_string().contains("network net-3 assigns addresses by DHCP"), "{refused}");
 }
 
 #[test]

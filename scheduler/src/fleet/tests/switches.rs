@@ -68,7 +68,7 @@ fn two_hosts_do_not_come_with_one_switch_key() {
         CommandBody::HostSeen { host: host_id(n), facts }
     };
     let refused = cell.apply(seen(3, 1)).unwrap_err().to_string();
-    assert!(refused.contains("its switch has the key of host host-1"), "{refused}");
+    assert!(refused.contains("its switch has the same key as host host-1"), "{refused}");
     assert!(cell.apply(seen(2, 1)).is_err(), "nor does one change to it");
     cell.apply(seen(1, 4)).unwrap();
     cell.apply(seen(3, 1)).unwrap();

@@ -221,7 +221,7 @@ fn an_nfs_directory_is_left_to_its_server() {
     cell.create_volume(NewVolume { store, place, size, ..new_volume(1, 100) }).unwrap();
     for work in [snapshot("a"), to(101), restore()] {
         let refused = cell.apply(start(1, work)).unwrap_err().to_string();
-        assert!(refused.contains("the NFS server keeps snapshots"), "{refused}");
+        assert!(refused.contains("use the NFS server for snapshots"), "{refused}");
     }
 }
 
@@ -236,7 +236,8 @@ fn what_a_container_has_is_not_overwritten_and_what_is_overwritten_nobody_starts
     for work in [revert("a"), restore()] {
         assert_eq!(cell.apply(start(1, work)), Err(held.clone()));
     }
-    let by = "container VM vm-1; its snapshots a move only while nobody has it";
+    let by =
+        "container VM vm-1; its snapshots a can be moved only while the volume is not attached";
     assert_eq!(cell.apply(start(1, to(101))), in_use(by));
     cell.exited(1, 1, epoch, 0);
 
@@ -263,7 +264,7 @@ fn what_only_readers_have_stays_as_it_is() {
     let drop = VolumeWork::DropSnapshot { name: "a".to_owned() };
     for work in [snapshot("a"), drop, to(101)] {
         let refused = cell.apply(start(1, work));
-        assert_eq!(refused, in_use("container VM vm-1, which only reads it"));
+        assert_eq!(refused, in_use("container VM vm-1, which mounts it read-only"));
     }
 }
 
@@ -445,9 +446,9 @@ fn an_alarm_says_what_a_datastore_lacks() {
     };
     assert_eq!(alarm(&cell), None);
     seen(&mut cell, 5, 4);
-    assert_eq!(alarm(&cell).unwrap(), "10 GiB are promised, 5 GiB may be");
+    assert_eq!(alarm(&cell).unwrap(), "10 GiB is allocated, above the limit of 5 GiB");
     seen(&mut cell, 100, 7);
-    assert_eq!(alarm(&cell).unwrap(), "7 % of its space is left");
+    assert_eq!(alarm(&cell).unwrap(), "7 % of its space is free");
     // Maintenance is no alarm.
     seen(&mut cell, 100, 90);
     let maintenance = true;

@@ -53,7 +53,7 @@ fn advice_says_what_would_move_and_moves_nothing() {
     let advice = world.advice();
     assert_eq!((world.causes(), advice.goal), (Vec::new(), BalancingGoal::Reservations));
     assert_eq!((advice.proposals.len(), advice.after.sum()), (2, 0));
-    let text = "part of a plan that takes the imbalance of reservations from 81.6 % to 0.0 %";
+    let text = "part of a plan that reduces the imbalance of reservations from 81.6 % to 0.0 %";
     assert_eq!(advice.proposals[0].reason.text, text);
     world.cell.change_availability(|policy| policy.balancing.mode = BalancingMode::Off);
     assert_eq!(world.advice().proposals, []);

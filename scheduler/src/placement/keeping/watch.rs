@@ -328,8 +328,8 @@ impl Watch {
                 format!("container VM {}", name.unwrap_or_else(|| id.short()))
             }
             Some(Key::Placed(Victim::Reservation(id))) => format!("reservation {id}"),
-            Some(Key::Ticket(_)) => "one that is being placed".to_owned(),
-            None => "the one that is asked for".to_owned(),
+            Some(Key::Ticket(_)) => "a placement in progress".to_owned(),
+            None => "the requested placement".to_owned(),
         }
     }
 
@@ -345,8 +345,9 @@ impl Watch {
                 let names: Vec<String> = lost.iter().map(name).collect();
                 let (cpu, memory) = (MilliCpus(missing.cpu), Bytes(missing.memory));
                 let kept = format!(
-                    "room is kept for the loss of {}: {vms} of what runs there would have no \
-                     place, for lack of room or by a rule ({cpu}, {memory} of memory); first {}",
+                    "capacity is reserved for the loss of {}: {vms} of the VMs there could not be \
+                     restarted, for lack of capacity or because of a rule ({cpu}, {memory} of \
+                     memory); the first is {}",
                     names.join(" and "),
                     self.shown(fleet, *vm)
                 );
@@ -355,13 +356,13 @@ impl Watch {
             Shortfall::Slots { hosts, kept, total, used, .. } => Refusal::FailoverShort {
                 lost: Vec::new(),
                 kept: format!(
-                    "{kept} of {total} slots are kept for the loss of the {hosts} largest hosts: \
-                     {used} would be in use"
+                    "{kept} of {total} slots are reserved for the loss of the {hosts} largest \
+                     hosts: {used} would be in use"
                 ),
             },
             Shortfall::Percentage { kept_percent, .. } => Refusal::FailoverShort {
                 lost: Vec::new(),
-                kept: format!("{kept_percent} percent of the cluster is kept"),
+                kept: format!("{kept_percent} percent of the cluster is reserved for failover"),
             },
             Shortfall::Dedicated { .. } => Refusal::FailoverHost,
         }

@@ -128,16 +128,16 @@ impl<R> Desk<R> {
         };
         let shapes = wanted.wishes.len();
         if let Some(item) = wanted.items.iter().find(|item| item.wish as usize >= shapes) {
-            let rule = format!("the request has {shapes} shapes, counted from 0");
-            return invalid("shape of an item", item.wish.to_string(), rule);
+            let rule = format!("the request has {shapes} shapes, numbered from 0");
+            return invalid("shape index", item.wish.to_string(), rule);
         }
         let PlaceMode::Hold { hold_ms } = wanted.mode else { return None };
         let most = self.limits.max_hold_ms?;
         if hold_ms.is_some_and(|hold_ms| hold_ms <= most) {
             return None;
         }
-        let value = hold_ms.map_or("without end".to_owned(), |hold_ms| format!("{hold_ms} ms"));
-        invalid("time to hold a place", value, format!("at most {most} ms in this cell"))
+        let value = hold_ms.map_or("no limit".to_owned(), |hold_ms| format!("{hold_ms} ms"));
+        invalid("reservation hold time", value, format!("must be at most {most} ms in this cell"))
     }
 
     /// Follows `fleet` and decides what can be decided: see [`Self::take_proposals`],

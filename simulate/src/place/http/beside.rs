@@ -74,10 +74,9 @@ pub async fn tell(
 
 async fn steps(writes: u32, servers: &Servers, etcd: &Etcd) -> Result<Sheet, PlaceError> {
     let about = format!(
-        "{REPLICAS} processes of each on this machine and disk, fsync on, nothing tuned; HTTP/1.1 \
-         to each one's leader, and gRPC to etcd's, from this process, whose CPU is not the \
-         servers'; a write is a placement that is decided and held, and the same bytes under a key \
-         of etcd"
+        "{REPLICAS} processes each of berth and etcd on this machine and disk, fsync on, no \
+         tuning; HTTP/1.1 to each leader and gRPC to etcd's leader; client CPU is not counted; a \
+         write is a committed placement in berth, and the same bytes stored under a key in etcd"
     );
     let mut sheet = Sheet::new(BENCH, about);
     let (mut from, mut wrong, mut rows) = (0, Vec::new(), Vec::new());
@@ -114,8 +113,10 @@ async fn steps(writes: u32, servers: &Servers, etcd: &Etcd) -> Result<Sheet, Pla
     sheet.check("all", "every_write_succeeded", none_of(&wrong, "none failed"));
     let held = Client::new(servers.leader().await?)?.cell().await?.placements;
     let kept = etcd.count().await?;
-    let detail =
-        format!("berth holds {held}, etcd has {kept}; {from} were written to it, to etcd twice");
+    let detail = format!(
+        "berth has {held}, etcd has {kept}; {from} were written to berth, and twice as many \
+             to etcd"
+    );
     let all = held == u64::from(from) && kept == 2 * u64::from(from);
     sheet.check("all", "every_write_is_there", if all { Ok(detail) } else { Err(detail) });
     sheet.check("all", "log_on_disk", servers.log_is_on_disk());

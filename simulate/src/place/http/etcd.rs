@@ -31,7 +31,7 @@ fn read_txn(bytes: &[u8], count: u64) -> Result<Answer, String> {
         succeeded: bool,
     }
     let txn: Txn = serde_json::from_slice(bytes).map_err(|error| error.to_string())?;
-    if txn.succeeded { Ok(all(count)) } else { Err("a transaction was not done".to_owned()) }
+    if txn.succeeded { Ok(all(count)) } else { Err("a transaction failed".to_owned()) }
 }
 
 /// One write.

@@ -76,7 +76,7 @@ impl<R> Flood<R> {
                 found.placed += answer.placed;
                 found.refused += answer.refused;
             }
-            Ok(_) => self.fail("not all answered".to_owned()),
+            Ok(_) => self.fail("some requests got no response".to_owned()),
             Err(why) => self.fail(why),
         }
     }
@@ -96,13 +96,13 @@ impl<R> Flood<R> {
 pub async fn in_time<T>(asking: impl Future<Output = Result<T, String>>) -> Result<T, String> {
     match tokio::time::timeout(TIMEOUT, asking).await {
         Ok(answer) => answer,
-        Err(_) => Err("not answered in time".to_owned()),
+        Err(_) => Err("request timed out".to_owned()),
     }
 }
 
 pub async fn connect(server: SocketAddr) -> Result<TcpStream, String> {
     let stream = TcpStream::connect(server).await;
-    let stream = stream.map_err(|error| format!("no connection to {server}: {error}"))?;
+    let stream = stream.map_err(|error| format!("cannot connect to {server}: {error}"))?;
     stream.set_nodelay(true).map_err(|error| error.to_string())?;
     Ok(stream)
 }
@@ -146,11 +146,11 @@ impl Connection {
                 break (head.status, body);
             }
             if self.answer.len() > ANSWER_MAX {
-                return Err("the answer does not end".to_owned());
+                return Err("the response is too long".to_owned());
             }
             let read = self.stream.read_buf(&mut self.answer).await;
             if read.map_err(|error| error.to_string())? == 0 {
-                return Err("the connection ended before the answer".to_owned());
+                return Err("the connection closed before the response".to_owned());
             }
         };
         let body = &self.answer[body];
@@ -187,7 +187,7 @@ impl Head {
             Some(_) | None => {
                 let length = header("content-length").and_then(|length| length.parse().ok());
                 let known = length.filter(|length| *length <= ANSWER_MAX);
-                Some(known.ok_or("an answer has no length")?)
+                Some(known.ok_or("a response has no length")?)
             }
         };
         Ok(Some(Head { status: response.code.unwrap_or_default(), end, length }))

@@ -65,7 +65,7 @@ pub async fn run(
         // The connection comes first: whom it brings an answer goes on in the same turn.
         tokio::select! {
             biased;
-            ended = connection => shared.fail(format!("a connection ended: {ended:?}")),
+            ended = connection => shared.fail(format!("a connection closed: {ended:?}")),
             () = clients => {}
         }
     })
@@ -93,7 +93,7 @@ async fn ask(
     if end.get("grpc-status").is_some_and(|status| status == "0") {
         return Ok(());
     }
-    Err(format!("not done: {end:?}"))
+    Err(format!("request failed: {end:?}"))
 }
 
 /// What etcd is sent: one `PutRequest`, or a `TxnRequest` that holds them all in its field 2, each
@@ -129,7 +129,7 @@ fn read(answer: &[u8], count: u64) -> Result<Answer, String> {
     let header = answer.get(PREFIX..).and_then(|message| find(message, 1));
     match header.and_then(|(_, header)| find(header, 3)) {
         Some((1.., _)) => Ok(Answer { placed: count, refused: 0 }),
-        Some(_) | None => Err("an answer has no revision".to_owned()),
+        Some(_) | None => Err("a response has no revision".to_owned()),
     }
 }
 

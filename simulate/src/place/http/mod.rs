@@ -36,9 +36,9 @@ pub async fn tell(options: Options, program: &Path, directory: &Path) -> Result<
 async fn steps(options: Options, servers: &Servers) -> Result<Sheet, PlaceError> {
     let Options { hosts, vms, replicas, batch, .. } = options;
     let about = format!(
-        "{hosts} simulated hosts with a session each, {vms} placements, {replicas} replicas that \
-         run as berth scheduler on this machine, fsync on; HTTP/1.1 to the leader from clients in \
-         this process, whose CPU is not the servers'; no hypervisor"
+        "{hosts} simulated hosts with one session each, {vms} placements, {replicas} `berth \
+         scheduler` replicas on this machine, fsync on; HTTP/1.1 to the leader; client CPU is not \
+         counted; no hypervisor"
     );
     let mut sheet = Sheet::new(BENCH, about);
     let leader = servers.leader().await?;
@@ -80,7 +80,7 @@ async fn checks(
     for address in servers.addresses() {
         let held = Client::new(address)?.cell().await?.placements;
         if held != placed {
-            apart.push(format!("{address} holds {held}, {placed} were answered as held"));
+            apart.push(format!("{address} has {held} placements, but {placed} were acknowledged"));
         }
     }
     let detail = format!("{placed} on each of {} replicas", options.replicas);

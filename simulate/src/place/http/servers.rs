@@ -122,7 +122,7 @@ pub async fn end(mut child: Child) {
         .and_then(|pid| Pid::from_raw(i32::try_from(pid).ok()?))
         .map(|pid| kill_process(pid, Signal::TERM));
     if tokio::time::timeout(END_LIMIT, child.wait()).await.is_err() {
-        tracing::warn!(pid, "a server did not end by itself");
+        tracing::warn!(pid, "a server did not exit in time");
         let _ = child.kill().await;
     }
 }
@@ -159,7 +159,7 @@ impl Replica {
                 let text = std::fs::read_to_string(&self.log).unwrap_or_default();
                 let lines: Vec<&str> = text.lines().collect();
                 let log = lines[lines.len().saturating_sub(5)..].join("\n");
-                let trouble = "does not serve".to_owned();
+                let trouble = "is not serving requests".to_owned();
                 return Err(PlaceError::Replica { replica: self.id, trouble, log });
             }
             tokio::time::sleep(LOOK).await;

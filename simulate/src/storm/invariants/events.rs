@@ -6,7 +6,7 @@ use berth_model::{ContainerId, Subject};
 
 pub fn check(step: &Step<'_>) -> Option<String> {
     if step.events.iter().any(|event| event.index != step.index) {
-        return Some("an event tells of another index".to_owned());
+        return Some("an event has the wrong index".to_owned());
     }
     let told =
         |id: ContainerId| step.events.iter().any(|event| event.subject == Subject::ContainerVm(id));
@@ -15,5 +15,5 @@ pub fn check(step: &Step<'_>) -> Option<String> {
         let before = step.before.container(*id).map(|vm| vm.state.name());
         before != after.map(|vm| vm.state.name()) && !told(*id)
     });
-    silent.map(|(id, _)| format!("no event tells what became of container VM {}", id.short()))
+    silent.map(|(id, _)| format!("no event records the change of container VM {}", id.short()))
 }

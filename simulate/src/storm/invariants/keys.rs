@@ -12,7 +12,7 @@ pub fn check(step: &Step<'_>, memory: &mut Memory) -> Option<String> {
     match (memory.get(&key), step.answer) {
         (Some(first), Ok(again)) if first == again => None,
         (Some(first), again) => {
-            Some(format!("a key brought {first:?}, and when it came again {again:?}"))
+            Some(format!("an idempotency key returned {first:?} first and {again:?} on retry"))
         }
         (None, Ok(change)) => {
             memory.insert(key, change.clone());

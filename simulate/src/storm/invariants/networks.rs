@@ -66,5 +66,6 @@ fn told_wrongly(step: &Step<'_>, memory: &mut Memory) -> Option<String> {
     }
     let mut whole = Directory::default();
     whole.update(directory_for(step.after, host, &mut None)?);
-    (*told != whole).then(|| format!("{host} was told {told:?}, and not {whole:?}"))
+    (*told != whole)
+        .then(|| format!("{host} was sent {told:?}, but the full directory is {whole:?}"))
 }

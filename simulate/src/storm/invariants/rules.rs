@@ -22,7 +22,9 @@ pub fn check(step: &Step<'_>) -> Option<String> {
     let listed = broken.iter().flat_map(|one| one.who.iter().map(|who| (one.rule.id, *who)));
     let listed: BTreeSet<(RuleId, Placed)> = listed.collect();
     if listed != against {
-        return Some(format!("listed as against rules are {listed:?}, and {against:?} are"));
+        return Some(format!(
+            "the fleet lists {listed:?} as rule violations, but the actual ones are {against:?}"
+        ));
     }
     // Nothing else places anything.
     if !matches!(step.command.body, CommandBody::Place { .. } | CommandBody::Reserve(_)) {

@@ -58,7 +58,7 @@ fn each_flaw_is_found_by_the_invariant_that_is_for_it() {
         (Flaw::StrayIsSpared, "its host has long been back"),
         (Flaw::RulesUntold, "against the rule"),
         (Flaw::MoverSleeps, "is on a drained host"),
-        (Flaw::BrakeSlips, "the brake let go"),
+        (Flaw::BrakeSlips, "the brake was released"),
         (Flaw::RebootUnreported, "is still Exited"),
     ];
     for (flaw, objection) in flaws {

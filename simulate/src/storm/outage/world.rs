@@ -101,7 +101,9 @@ impl World {
             let count = self.truth.fleet.ended_migration_count();
             let moves = std::mem::replace(&mut ended, count) != count;
             let sickness = invariants::sickness(self);
-            if let Some(sickness) = sickness.or(moves.then(|| "moves do not end".to_owned())) {
+            if let Some(sickness) =
+                sickness.or(moves.then(|| "migrations do not finish".to_owned()))
+            {
                 ill_at = self.around.now;
                 if ill_at >= until {
                     return Err(format!("has not healed in time: {sickness}"));

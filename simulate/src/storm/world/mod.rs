@@ -211,7 +211,7 @@ impl World {
         if time > latest + STAMP_AHEAD_MS {
             self.witness.object(|| {
                 format!(
-                    "the cell's time is {} s ahead of every right clock",
+                    "the cell's time is {} s ahead of every correct clock",
                     (time - latest) / 1000
                 )
             });

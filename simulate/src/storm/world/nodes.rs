@@ -121,7 +121,7 @@ impl World {
         let before = liar.session_before.filter(|_| self.dice.permille(200));
         let Some(session) = before.or(liar.session) else { return };
         let Some(fact) = lies::lie(liar, &fleet, &mut self.dice) else { return };
-        self.trace.line(self.now, || format!("host {host} lies: {fact:?}"));
+        self.trace.line(self.now, || format!("host {host} sends a false report: {fact:?}"));
         // A number that settles none of its true reports.
         let message = FromNode::Report(Report { last: 0, facts: vec![fact] });
         if let Some(at) = self.arrival(host, session.1, false) {

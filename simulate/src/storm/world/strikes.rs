@@ -214,7 +214,7 @@ impl World {
 
     /// All faults end, and whatever ended starts again.
     pub fn calm_down(&mut self) {
-        self.trace.line(self.now, || "the storm is over".to_owned());
+        self.trace.line(self.now, || "fault injection ended".to_owned());
         self.calm = true;
         self.mend();
         for seat in self.seats.values_mut() {

@@ -198,6 +198,6 @@ fn the_worst_that_a_host_finds_of_locks_is_promised_and_alarmed() {
     };
     assert_eq!(check(1, true, None), (Some(10), None));
     assert_eq!(check(2, true, Some(90)), (Some(90), None));
-    let alarm = "its locks do not hold across hosts".to_owned();
+    let alarm = "its locks do not work across hosts".to_owned();
     assert_eq!(check(3, false, Some(1)), (Some(90), Some(alarm)));
 }

@@ -28,7 +28,9 @@ pub fn check(step: &Step<'_>, released: &mut Memory, around: &Around) -> Option<
     };
     let is_new_silence = after.silences().count() > before.silences().count();
     if is_new_silence && after.brakes() == 0 && too_many(now.saturating_sub(WINDOW_MS)) {
-        return Some("most hosts fell silent at once, and no brake holds".to_owned());
+        return Some(
+            "most hosts became unresponsive at once, but the brake did not engage".to_owned(),
+        );
     }
     if after.brakes() < before.brakes() {
         if matches!(command.body, CommandBody::ReleaseBrake { .. })
@@ -36,7 +38,7 @@ pub fn check(step: &Step<'_>, released: &mut Memory, around: &Around) -> Option<
         {
             *released = Some(now);
         } else if too_many(0) {
-            return Some("the brake let go while most hosts are silent".to_owned());
+            return Some("the brake was released while most hosts are unresponsive".to_owned());
         }
     }
     let is_held = before.brakes() > 0 || !before.availability_policy(CLUSTER_ID).armed;
@@ -59,6 +61,6 @@ pub fn check(step: &Step<'_>, released: &mut Memory, around: &Around) -> Option<
         }
         let has_cause =
             is_recent(around.troubled.get(&incident.host).copied()) || is_recent(*released);
-        (!has_cause).then(|| format!("{name} was fenced, and nothing was the matter with it"))
+        (!has_cause).then(|| format!("{name} was fenced although it had no fault"))
     })
 }

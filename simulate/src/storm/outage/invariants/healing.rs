@@ -79,10 +79,10 @@ fn lost_in_reboot(step: &Step<'_>, around: &Around) -> Vec<ContainerId> {
 pub fn sickness(world: &World) -> Option<String> {
     let (fleet, now) = (world.truth.fleet.as_ref(), Timestamp(world.around.now));
     if let Some(incident) = fleet.silences().next() {
-        return Some(format!("{} is silent", incident.host_name));
+        return Some(format!("{} is unresponsive", incident.host_name));
     }
     if fleet.brakes() > 0 {
-        return Some("the brake holds".to_owned());
+        return Some("the brake is engaged".to_owned());
     }
     if let Some(migration) = fleet.migrations().next() {
         return Some(format!("migration {} of {} is open", migration.number, migration.name));
