@@ -1,19 +1,20 @@
-//! Work that would hold the loop up, done beside it: on threads, or by whoever turns the replica by
-//! hand.
+//! Background work that would block the loop. It runs on threads, or is run by the caller of a
+//! stepped replica.
 
 use std::io;
 use std::sync::mpsc::Sender;
 use std::thread::JoinHandle;
 
+/// A piece of background work.
 pub(crate) type Work = Box<dyn FnOnce() + Send>;
 
-/// Who does such work.
+/// Runs background work.
 pub(crate) enum Aside {
     Threads,
     ByHand(Sender<Work>),
 }
 
-/// Work that was begun.
+/// Background work that has been started.
 pub(crate) enum Task {
     Thread(JoinHandle<()>),
     ByHand,

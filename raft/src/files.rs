@@ -13,6 +13,7 @@ use raft_engine::env::{FileSystem, Handle};
 
 use crate::log::SimulatedFiles;
 
+/// The file operations that snapshots need.
 #[derive(Clone, Debug)]
 pub(crate) enum Files {
     Disk,

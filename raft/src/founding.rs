@@ -1,11 +1,11 @@
-//! A replica's files, written and read while no replica runs: how a group begins with a state that
-//! is older than itself.
+//! Offline access to a replica's files, to bootstrap a group from an existing state.
 //!
-//! Promises: what [`found`] writes is the whole and only voter's view of a new group, whose log
-//! begins behind the given state; it takes effect in one write. [`last_state`] gives the machine
-//! everything that the files hold, entries that no quorum confirmed included: of a lost quorum
-//! nobody can say any more which were acknowledged, and those must not be lost.
-//! Does not: judge whether that is wise.
+//! Promises: [`found`] writes the files of the only voter of a new group, whose log starts after
+//! the given state. It takes effect in one write. [`last_state`] applies everything in the files,
+//! including entries that no quorum confirmed. After a quorum is lost, it is unknown which entries
+//! were acknowledged, and those must not be lost.
+//!
+//! Does not: check whether the operation is advisable.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -24,7 +24,7 @@ use crate::snapshots::{self, SnapshotError, Snapshots};
 /// Bytes of entries that are read at once.
 const READ_BYTES: u64 = 16 << 20;
 
-/// Where a group stands, as far as one replica's files say.
+/// The position of a group, according to one replica's files.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Standing {
     /// As certificates name it.
@@ -45,7 +45,7 @@ pub struct Standing {
     pub commit: u64,
 }
 
-/// Why a replica's files could not be read or written.
+/// An error reading or writing a replica's files.
 #[derive(Debug, thiserror::Error)]
 pub enum FoundingError {
     #[error("{0} already contains a replica's files; specify an empty directory")]

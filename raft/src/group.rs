@@ -1,7 +1,7 @@
-//! Looking at the group and changing it, through any of its replicas.
+//! Reads and changes the group's membership through any replica.
 //!
-//! Promises: what was begun goes on by itself, whoever leads and whether or not anybody waits for
-//! it; asking again for the same is harmless. A refusal says what to do instead.
+//! Promises: a started change continues across leader changes, whether or not a caller waits for
+//! it. Repeating a request is harmless. A refusal says what to do instead.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -33,7 +33,7 @@ pub struct Group {
     pub seen: BTreeMap<ReplicaId, Seen>,
 }
 
-/// What a leader sees of a replica.
+/// The leader's view of one replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Seen {
     /// There is a link to it.

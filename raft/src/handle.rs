@@ -110,6 +110,7 @@ impl Inbox {
     }
 }
 
+/// The reason why the inbox did not accept an input.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Refused {
     Full,
@@ -119,7 +120,7 @@ pub(crate) enum Refused {
 /// Where an answer goes that somebody in this process waits for.
 pub(crate) type ReplyTo<T> = oneshot::Sender<T>;
 
-/// Who waits for a command's outcome.
+/// The recipient of a command's outcome.
 pub(crate) enum Reply {
     Local(ReplyTo<Result<Applied, ProposeError>>),
     Remote { peer: ReplicaId, request: u64 },

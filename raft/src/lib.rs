@@ -1,18 +1,20 @@
-//! A replicated log of opaque bytes: raft-rs for consensus, raft-engine for the disk, mutual TLS
+//! A replicated log of opaque bytes: raft-rs for consensus, raft-engine for storage, and mutual TLS
 //! between replicas.
 //!
-//! Promises: a command that was acknowledged is on the disks of a quorum and applied in the same
-//! order everywhere; a read index is linearizable on every replica; a replica whose disk failed or
-//! whose state differs ends instead of going on.
-//! Does not: know what the bytes mean, deduplicate commands (whoever retries an `Unknown` needs a
-//! key in its state machine).
+//! Promises: an acknowledged command is on the disks of a quorum and is applied in the same order
+//! everywhere. A read index is linearizable on every replica. A replica stops if its disk fails or
+//! its state diverges.
 //!
-//! Threads of one replica: `raft` owns consensus and state machine (`core`), `raft-log` writes and
-//! syncs (`log::writer`), `raft-net` has the links (`net`), and one more while a snapshot is
-//! written. `stepped` is the same replica without any of them, for simulation.
+//! Does not: interpret the bytes or deduplicate commands. A caller that retries after `Unknown`
+//! needs an idempotency key in its state machine.
 //!
-//! A replica's directory is its vote and its word: one whose directory was lost must not come back
-//! under the same id, for it may have acknowledged what it no longer has.
+//! A replica has these threads: `raft` runs consensus and the state machine (`core`), `raft-log`
+//! writes and syncs (`log::writer`), `raft-net` runs the links (`net`), and one more runs while a
+//! snapshot is written. `stepped` is the same replica without threads, for simulation.
+//!
+//! A replica's directory holds its vote and the entries that it acknowledged. A replica that lost
+//! its directory must not return under the same id, because it may have acknowledged entries that
+//! it has lost.
 
 mod aside;
 mod batch;

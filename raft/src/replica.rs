@@ -161,14 +161,14 @@ pub(crate) fn open_log(options: &Options) -> Result<EngineLog, StartError> {
     Ok(log)
 }
 
-/// What a replica starts from.
+/// The stored state from which a replica starts.
 pub(crate) struct Files {
     pub(crate) cell: String,
     pub(crate) log: Arc<dyn LogStore>,
     pub(crate) snapshots: Snapshots,
 }
 
-/// A replica that has read its files; nothing runs yet.
+/// A replica that has read its files but is not running yet.
 pub(crate) struct Opened<M> {
     options: Options,
     machine: M,
@@ -179,7 +179,7 @@ pub(crate) struct Opened<M> {
     progress: Progress,
 }
 
-/// Ends of the channels that the loop sends into or hears from.
+/// The loop's ends of its channels.
 pub(crate) struct Ends {
     pub(crate) inbox: Receiver<Input>,
     pub(crate) queues: UnboundedReceiver<PeerQueue>,
@@ -188,7 +188,7 @@ pub(crate) struct Ends {
     pub(crate) members: watch::Receiver<Members>,
 }
 
-/// How the loop gets done what it does not do itself.
+/// The workers to which the loop delegates.
 pub(crate) struct Hands {
     pub(crate) aside: Aside,
     pub(crate) fatal: Fatal,

@@ -24,7 +24,7 @@ const FORMAT: Format = Format(0x5203);
 const VERSION: u16 = 2;
 const HEADER_LIMIT: usize = 64 << 10;
 
-/// Version 2 of what stands before a snapshot's bytes. Frozen.
+/// The header before a snapshot's bytes. Version 2, frozen.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Header {
     pub(crate) position: Position,

@@ -1,7 +1,9 @@
-//! What one node should run, computed from a fleet.
+//! Computes a node's assignment from the fleet.
 //!
-//! Promises: the same fleet gives the same assignment, on every replica. Looks only at the
-//! container VMs of that host. Does not: know what the node was told before; the session does.
+//! Promises: the same fleet gives the same assignment on every replica. Only the container VMs of
+//! that host are read.
+//!
+//! Does not: know what the node was sent before; the session does.
 
 use crate::fleet::Fleet;
 use berth_model::mobility::Manner;

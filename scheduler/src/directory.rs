@@ -1,9 +1,11 @@
-//! What one host's switch is told of networks, computed from a fleet.
+//! Computes the network directory of one host's switch from the fleet.
 //!
-//! Promises: told bit by bit, a host knows what it would know if it were told the whole. It hears
-//! of the networks that its container VMs are on, of the published ports and of all hosts of its
-//! cluster, and, while it has somebody on a network, of the addresses of all hosts.
-//! Looks only at what changed since the last time. Does not: send; the session does.
+//! Promises: incremental updates give the same result as the full directory. A host receives the
+//! networks of its container VMs, the published ports, and all hosts of its cluster. While it has a
+//! container VM on a network, it also receives the addresses of all hosts. Only changes since the
+//! last update are examined.
+//!
+//! Does not: send; the session does.
 
 use crate::fleet::{Fleet, Published, Whereabouts};
 use berth_model::network::{DirectoryUpdate, HostAddresses, Neighbour, PortTarget};
@@ -14,7 +16,7 @@ use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
-/// What a host was sent last.
+/// The directory that a host was last sent.
 #[derive(Clone, Debug)]
 pub struct Sent {
     seen: Whereabouts,
@@ -23,7 +25,7 @@ pub struct Sent {
     on: BTreeSet<NetworkId>,
 }
 
-/// Which published ports a host knows hangs on it.
+/// Determines which published ports a host is sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Place {
     cluster: ClusterId,

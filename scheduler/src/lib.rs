@@ -1,13 +1,16 @@
-//! The scheduler: what the fleet is, where container VMs go, and who tells the nodes.
+//! The scheduler: the replicated state of a cell, placement, and the sessions with nodes.
 //!
 //! Dependencies run one way: `actor -> planner -> placement -> fleet -> model`. `fleet`,
-//! `placement`, `planner`, `whatif`, `packing`, `balancing`, `failover`, `assignment`,
-//! `detection`, `mobility`, `directory` and `liveness` are pure: they decide. `backup` makes files of a fleet, and a cell of files. `actor`
-//! carries out what was decided: it owns the replica, the node sessions and the planning loops, and
-//! hands the rest of the process a [`Scheduler`].
+//! `placement`, `planner`, `whatif`, `packing`, `balancing`, `failover`, `assignment`, `detection`,
+//! `mobility`, `directory` and `liveness` are pure and make the decisions. `backup` writes a fleet
+//! to a file and restores a cell from files. `actor` carries out the decisions: it owns the
+//! replica, the node sessions and the planning loops, and gives the rest of the process a
+//! [`Scheduler`].
 //!
-//! Promises: whatever [`Scheduler::submit`] acknowledged is in the log of a majority; every replica
-//! at one index holds the same [`Fleet`]. Does not: speak HTTP, nor read configuration files.
+//! Promises: a command that [`Scheduler::submit`] acknowledged is in the log of a majority. All
+//! replicas have the same [`Fleet`] at the same index.
+//!
+//! Does not: serve HTTP or read configuration files.
 
 pub mod actor;
 pub mod assignment;

@@ -1,8 +1,10 @@
-//! Which hosts were not heard of for too long, as the leader counts it: in ticks.
+//! The leader's heartbeat timers, counted in ticks.
 //!
-//! Promises: after [`Liveness::restart`] (an election) every host has the full time again. A tick
-//! that comes late counts as one, so a leader that was stalled itself calls nobody silent for it.
-//! Does not: read a clock, nor change the fleet; it names hosts.
+//! Promises: after [`Liveness::restart`] (an election), every host has the full timeout again. A
+//! late tick counts as one tick, so a stalled leader does not declare hosts unresponsive because of
+//! its own stall.
+//!
+//! Does not: read a clock or change the fleet. It only returns hosts.
 
 use berth_model::HostId;
 use std::collections::BTreeMap;

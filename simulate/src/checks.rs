@@ -8,7 +8,7 @@ use berth_scheduler::Fleet;
 use berth_scheduler::placement::{Ask, Guides, scan};
 use std::collections::BTreeMap;
 
-/// What is taken of one host.
+/// The recounted allocations of one host.
 #[derive(Debug, Default)]
 struct Taken {
     charge: Resources,

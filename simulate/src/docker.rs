@@ -82,7 +82,10 @@ pub async fn tidily<'a, E: From<DockerError>>(
     };
     for docker in endpoints {
         if let Err(error) = docker.clean().await {
-            tracing::warn!(%error, names = docker.prefix, "cannot remove some of the benchmark's objects");
+            tracing::warn!(
+                %error, names = docker.prefix,
+                "cannot remove some of the benchmark's objects"
+            );
         }
     }
     outcome

@@ -73,6 +73,7 @@ pub fn run(options: Options) -> Sheet {
     sheet
 }
 
+/// The hosts and container VMs of the benchmark.
 #[derive(Clone, Debug)]
 struct Ground {
     hosts: Vec<HostRow>,

@@ -73,6 +73,7 @@ pub fn run(options: Options) -> Sheet {
     sheet
 }
 
+/// The state of one benchmark case.
 struct Bench {
     failover: Failover,
     tolerance: Tolerance,
@@ -90,6 +91,7 @@ struct Bench {
     found: Found,
 }
 
+/// The results of one benchmark case.
 #[derive(Debug, Default)]
 struct Found {
     cpu: Duration,

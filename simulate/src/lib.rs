@@ -1,17 +1,20 @@
-//! Benchmarks of the control plane, on the code that ships.
+//! Benchmarks and simulators that run the production code of the control plane.
 //!
-//! In memory: `plan` (the planning process as a whole), `rules` (what rules cost and whether they
-//! are kept), `failover` (admission control), `drs` (balancing) and `pack` (packing). Through
-//! replicas in processes of their own, with fsync and mutual TLS, and simulated nodes that obey
-//! them: `place`. On a cell that is up: `storage` and `network`. What they found is a [`Sheet`]: figures, and checks
-//! that must hold for the figures to mean anything.
+//! - In memory: `plan` (the whole planning process), `rules` (the cost and correctness of rules),
+//!   `failover` (admission control), `drs` (balancing) and `pack` (packing).
+//! - With replicas in separate processes, fsync, mutual TLS and simulated nodes: `place`.
+//! - On a running cell: `storage` and `network`.
 //!
-//! Simulators: `storm`, a whole cell under faults in virtual time, decided by a seed; `ha`, scenarios of
-//! high availability with their expected outcomes.
-//! [`history`] tells whether what clients saw, simulated or real, makes sense in any order.
+//! Each benchmark returns a [`Sheet`]: figures, and checks that must pass for the figures to be
+//! valid.
 //!
-//! Promises: the hypervisor and the network are the only things that are simulated, and each
-//! sheet says so. Does not: print; the binary does.
+//! There are two simulators. `storm` runs a whole cell under faults in virtual time, determined by
+//! a seed. `ha` runs high availability scenarios with expected outcomes. [`history`] checks whether
+//! the operations that clients saw, simulated or real, are linearizable.
+//!
+//! Promises: only the hypervisor and the network are simulated, and each report says so.
+//!
+//! Does not: print; the binary does.
 
 mod cell;
 mod checks;

@@ -1,8 +1,8 @@
-//! The cell that benchmarks run on: made up, the same for the same seed.
+//! The synthetic cell for benchmarks. The same seed gives the same cell.
 //!
-//! Clusters of up to 32 hosts that share two datastores, as clusters with shared storage are built.
-//! A rack holds 16 hosts, a zone 16 racks. All hosts are equal in size, so that all container VMs
-//! together fill a chosen share of them; every other one has local flash, as a label says.
+//! Clusters have up to 32 hosts that share two datastores, as is typical with shared storage. A
+//! rack has 16 hosts, and a zone has 16 racks. All hosts have the same size, chosen so that the
+//! container VMs fill a given share of them. Every second host has a label for local flash.
 
 use crate::cell::{self, Cell};
 use berth_model::command::{NewContainer, NewImage};
@@ -47,6 +47,7 @@ const DEMANDS: [(u64, u64, u64); SHAPES as usize] = [
     (500, 512, 8),
 ];
 
+/// The description of a synthetic cell.
 #[derive(Clone, Debug)]
 pub struct MadeUp {
     seed: u64,

@@ -137,7 +137,7 @@ async fn measure(
     Ok(sheet)
 }
 
-/// What an engine does of each kind.
+/// The results of one engine.
 struct Found {
     bridge: Speeds,
     outside: Option<Speeds>,

@@ -1,4 +1,4 @@
-//! What a benchmark found: figures, and checks that say whether the figures count.
+//! The report of a benchmark: its figures, and the checks that validate them.
 
 use serde::{Deserialize, Serialize};
 use std::borrow::Cow;
@@ -31,6 +31,7 @@ pub enum Line {
     Check(Check),
 }
 
+/// The figures and checks of one benchmark.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Sheet {
     bench: &'static str,

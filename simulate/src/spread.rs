@@ -1,4 +1,4 @@
-//! Quantiles of what was measured, by nearest rank.
+//! Quantiles of measurements, by nearest rank.
 
 /// The smallest sample that `permille` of all samples do not exceed; `None` without samples.
 pub fn quantile(samples: &[f64], permille: usize) -> Option<f64> {

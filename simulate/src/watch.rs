@@ -1,9 +1,9 @@
-//! Who looks on while a fleet is filled and emptied.
+//! Observes placements while a benchmark fills and empties a fleet.
 
 use crate::engine::Held;
 use berth_model::{PlacementWish, ReservationId};
 
-/// Told of each place in the order in which they are held and end.
+/// Is notified of each placement when it is reserved and when it ends, in order.
 pub trait Watch {
     fn held(&mut self, wish: &PlacementWish, held: &Held);
     fn ended(&mut self, id: ReservationId);

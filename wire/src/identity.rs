@@ -1,7 +1,9 @@
-//! Who is at the other end: cell, role and id, from the one `berth://` URI in a certificate's SAN.
+//! The identity of a peer: cell, role and id, from the single `berth://` URI in its certificate's
+//! SAN.
 //!
-//! Promises: parsing is strict, so two certificates never mean the same peer in two spellings.
-//! Does not: verify a certificate; [`crate::tls`] does that before it looks here.
+//! Promises: parsing is strict, so each identity has exactly one spelling.
+//!
+//! Does not: verify certificates; [`crate::tls`] does that first.
 
 use crate::pki::serial;
 use rustls_pki_types::CertificateDer;

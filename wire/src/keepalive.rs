@@ -1,8 +1,10 @@
-//! The kernel asks the other end of a quiet connection whether it is there: a machine that lost its power
-//! closes nothing.
+//! TCP keepalive. A machine that loses power does not close its connections, so the kernel probes
+//! idle ones.
 //!
-//! Promises: who waits for such a peer hears an error after 25 seconds. Does not: bound how long what was
-//! sent may go without an acknowledgement; the kernel gives that up after a quarter of an hour.
+//! Promises: a read from such a peer fails after 25 seconds.
+//!
+//! Does not: limit how long sent data may stay unacknowledged. The kernel gives up after about 15
+//! minutes.
 
 use rustix::net::sockopt;
 use std::io;

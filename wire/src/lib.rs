@@ -1,10 +1,16 @@
-//! Framing, versioned encoding, limits and TLS of every link between our processes.
+//! Framing, versioned encoding, limits and TLS for all links between berth's processes.
 //!
-//! `codec`, `envelope`, `frame` and `hello` are pure. Feature `tls` adds sockets: `tls` and `link`
-//! are mutual TLS with typed messages, `identity` is who stands behind a certificate, `pki` is the
-//! cell's certificate authority, `strangers` bounds who has yet to say who it is, `keepalive` finds
-//! out who is gone, `presence` tells it. The guest agent builds without that feature. `planted` is
-//! for tests of the simulator. `nfs` asks a server that is none of ours whether it answers.
+//! `codec`, `envelope`, `frame` and `hello` are pure. The feature `tls` adds the modules that use
+//! sockets, and the guest agent builds without it:
+//!
+//! - `tls` and `link`: mutual TLS with typed messages.
+//! - `identity`: the identity in a certificate.
+//! - `pki`: the cell's certificate authority.
+//! - `strangers`: limits on unauthenticated connections.
+//! - `keepalive` and `presence`: detecting and reporting dead peers.
+//!
+//! `planted` injects bugs to test the simulator. `nfs` checks whether an external NFS server
+//! responds.
 
 pub mod channel;
 pub mod codec;

@@ -1,7 +1,8 @@
-//! Whether an NFS server answers: it is asked to do nothing, which all of them can (RFC 5531, procedure 0).
+//! Checks whether an NFS server responds, with the NULL procedure that every server supports (RFC
+//! 5531, procedure 0). A successful connect is not enough, because the kernel of a hung server
+//! still accepts connections.
 //!
-//! A connection alone says little, for the kernel of a server that hangs still accepts it.
-//! Does not: find out what the server has, or in which versions.
+//! Does not: discover the server's exports or versions.
 
 use std::io::{self, ErrorKind, Read as _, Write as _};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};

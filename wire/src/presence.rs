@@ -1,7 +1,8 @@
-//! Whether somebody is still at the other end of a TCP connection, while others read and write it.
+//! Detects whether the peer of a TCP connection is still there, while other tasks read and write
+//! the connection.
 //!
-//! Does not: know more than the kernel does, see [`crate::keepalive`]. Who was sending into a full
-//! connection when they went is there for some minutes more.
+//! Does not: know more than the kernel (see [`crate::keepalive`]). A peer that vanished while
+//! sending into a full connection is detected only after some minutes.
 
 use std::io;
 use std::net::TcpStream as StdStream;

@@ -1,26 +1,28 @@
-//! How many connections may be open whose other end has not shown who it is.
+//! Limits the number of open connections that have not authenticated yet.
 //!
-//! Promises: whoever opens connections and says nothing takes at most half of the places from one
-//! address, so that others still get in. Does not: keep out somebody with many addresses; a firewall does.
+//! Promises: one address can hold at most half of the slots, so other clients can still connect.
+//!
+//! Does not: stop an attacker with many addresses; that needs a firewall.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 
-/// Cheap to clone; every clone counts the same places.
+/// The limit on unauthenticated connections. Cheap to clone; clones share their counts.
 #[derive(Clone, Debug)]
 pub struct Strangers {
     most: usize,
     present: Arc<Mutex<Present>>,
 }
 
+/// The current counts of unauthenticated connections.
 #[derive(Debug, Default)]
 struct Present {
     all: usize,
     from: HashMap<IpAddr, usize>,
 }
 
-/// One connection's place until it is dropped.
+/// One connection's slot, released on drop.
 #[derive(Debug)]
 pub struct Stranger {
     address: IpAddr,

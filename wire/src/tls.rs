@@ -1,10 +1,12 @@
-//! Mutual TLS between our processes.
+//! Mutual TLS between berth's processes.
 //!
-//! Promises: TLS 1.3 only; both sides show a certificate of the cell's authority; a peer is known
-//! by the cell, role and id in its certificate and never by its address or DNS name, for addresses
-//! change and names can be spoofed. Sessions are never resumed, so every connection is verified in
-//! full.
-//! Does not: watch files; a process reads them at its start, and [`Tls::replace_certificate`] renews its own.
+//! Promises: only TLS 1.3 is used. Both sides present a certificate from the cell's CA. A peer is
+//! identified by the cell, role and id in its certificate, never by its address or DNS name,
+//! because addresses change and names can be spoofed. Sessions are never resumed, so every
+//! connection is fully verified.
+//!
+//! Does not: watch files. A process reads them at startup, and [`Tls::replace_certificate`]
+//! installs a renewed certificate.
 
 mod own;
 mod revoked;

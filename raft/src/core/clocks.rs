@@ -1,12 +1,14 @@
-//! By whose clock a leader stamps what goes into the log.
+//! Chooses the clock with which a leader timestamps log entries.
 //!
-//! By these stamps keys, tokens and reservations end. One machine whose clock is set a day ahead must
-//! not end them all when it comes to lead. So replicas tell each other what time they have, and a leader
-//! whose clock is far from most of them goes by theirs.
+//! Idempotency keys, tokens and reservations expire by these timestamps. A leader whose clock is a
+//! day ahead must not expire them all. Replicas therefore exchange their times, and a leader whose
+//! clock is far from the majority uses the majority's time.
 //!
-//! Promises: as long as the clocks of most voters are right, a stamp is at most [`NEAR_MS`] ahead of one
-//! of them. While too few were heard, time goes on from the last stamp by this machine's own steady
-//! clock. Does not: set a clock; a metric and a line in the log say which one is wrong.
+//! Promises: while the clocks of most voters are correct, a timestamp is at most [`NEAR_MS`] ahead
+//! of one of them. With too few samples, time advances from the last timestamp by the local
+//! monotonic clock.
+//!
+//! Does not: set a clock. A metric and a log message identify the wrong one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -20,7 +22,7 @@ const NEAR_MS: u64 = 60_000;
 /// What was heard longer ago counts no more: a clock may have been set since.
 const HEARD_FOR: Duration = Duration::from_secs(10);
 
-/// A wall time, and when it was so.
+/// A wall-clock time, and the moment at which it was sampled.
 #[derive(Clone, Copy, Debug)]
 struct Seen {
     wall_ms: u64,

@@ -1,4 +1,4 @@
-//! The loop's part that moves commands and reads on: into the log, to the leader, or nowhere yet.
+//! Routes commands and reads in the loop: into the log, to the leader, or into a queue.
 
 use bytes::Bytes;
 use raft::StateRole;

@@ -1,12 +1,14 @@
-//! Comparing states: a replica remembers its hash at some indexes and holds the leader's against
-//! it.
+//! Detects divergence: a replica records its state hash at some indexes and compares it with the
+//! leader's.
 //!
 //! ```text
 //!   follower ─ own hash ─► leader ─ its hash, once most have the same ─► followers
 //! ```
 //!
-//! Promises: what most voters have counts, so the odd one ends, even if it leads. What was compared
-//! once is not kept. Does no IO; the loop stops the replica that differs.
+//! Promises: the majority's hash is authoritative, so the diverged replica stops even if it is the
+//! leader. A hash is discarded after it has been compared.
+//!
+//! Does not: do IO. The loop stops the diverged replica.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -26,6 +28,7 @@ pub(crate) struct Hashes {
     said: BTreeMap<ReplicaId, u64>,
 }
 
+/// The result of comparing state hashes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
     /// The other side has not got there yet, or we never were there.

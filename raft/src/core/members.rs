@@ -1,13 +1,14 @@
-//! The loop's part that changes the group: what is wanted, steps towards it, and entries that hold them.
+//! Membership changes in the loop: requests, the steps towards them, and their log entries.
 //!
-//! Promises: only a leader changes anything, one entry at a time; a leader that is to go hands over
-//! first, for raft-rs would let it lead a group that it is not in.
+//! Promises: only a leader changes the membership, one entry at a time. A leader that is being
+//! removed transfers leadership first, because raft-rs would let it lead a group that it is not in.
 //!
-//! That a change is committed reaches the disks of the others only with what is sent after it. Until
-//! then a power failure makes them forget it, and ask those for votes who left. So a leader that has
-//! applied a change lets an entry follow that names it, and only behind that is the change shown, and
-//! are snapshots made of it: who waits for it waits long enough, and who was removed is not told before,
-//! for he ends then and may be deleted.
+//! Followers persist the commit index of a change only with later messages. Until then, a power
+//! failure makes them forget the change and request votes from removed replicas. After applying a
+//! change, the leader therefore appends an entry that refers to it. Only after that entry is the
+//! change reported and included in snapshots. A caller that waits for the change thus waits long
+//! enough. A removed replica is not notified earlier either, because it then stops and may be
+//! deleted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -38,7 +39,7 @@ const ASKED_MAX: usize = 256;
 /// Election timeouts without a leader after which a replica asks its peers for the membership.
 const LEADERLESS_TIMEOUTS: usize = 4;
 
-/// This process asks about the group, or to change it.
+/// A local request to read or change the group's membership.
 pub(crate) struct Asked {
     pub(crate) change: Option<Change>,
     pub(crate) reply: ReplyTo<Granted>,
@@ -135,7 +136,10 @@ impl<M: StateMachine> Core<M> {
             // It takes no snapshot that it does not stand in, so one is due now.
             self.progress.since_snapshot.entries = self.options.snapshot_every;
         }
-        tracing::info!(index = next.at, voters = ?next.voters, learners = ?next.learners, "group membership changed");
+        tracing::info!(
+            index = next.at, voters = ?next.voters, learners = ?next.learners,
+            "group membership changed"
+        );
         self.enter(next);
         if self.node.raft.state == StateRole::Leader
             && !self.members.now.voters.contains(&self.options.id)

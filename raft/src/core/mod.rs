@@ -1,4 +1,4 @@
-//! The loop: one thread that owns raft-rs's node and the state machine.
+//! The Raft loop: one thread that owns the raft-rs node and the state machine.
 //!
 //! ```text
 //!   inbox ─► take inputs ─► tick ─► propose, forward, ask ─► ready: send, store, apply ─► publish
@@ -6,12 +6,12 @@
 //!     └── persisted ── writer thread (write + sync, then messages) ◄──┘
 //! ```
 //!
-//! One pass is a [`Core::turn`], which reads no clock and draws no number: [`Core::run`] turns on a
-//! thread of its own, `by_hand` lets a simulator do it, and both run the same code.
+//! One iteration is a [`Core::turn`], which reads no clock and uses no randomness. [`Core::run`]
+//! runs turns on its own thread, and `by_hand` lets a simulator run them. Both use the same code.
 //!
-//! Promises: nothing here waits for a disk or a network but for a snapshot that replaces the log.
-//! Time comes in as ticks; a loop that comes back late makes two ticks at most, so that a process
-//! which was paused hears its peers before it takes them for dead.
+//! Promises: the loop never waits for the disk or the network, except for a snapshot that replaces
+//! the log. Time advances in ticks. A delayed loop runs at most two ticks, so a process that was
+//! paused receives its peers' messages before it considers them dead.
 
 pub(crate) mod clocks;
 mod commands;
@@ -66,7 +66,7 @@ use room::Room;
 /// Inputs of one turn.
 const TURN_INPUTS: usize = 8192;
 
-/// All that can happen to a replica.
+/// An input of the loop.
 pub(crate) enum Input {
     Propose(Proposal<Reply>),
     Read(Read<ReplyTo<Result<u64, ReadError>>>),
@@ -113,7 +113,7 @@ pub(crate) struct ReceivedSnapshot {
     pub(crate) accepted: ReplyTo<bool>,
 }
 
-/// A received snapshot between its message and the ready that installs it.
+/// A received snapshot, between its message and the ready that installs it.
 struct Incoming {
     position: Position,
     path: PathBuf,
@@ -148,7 +148,7 @@ pub(crate) struct Core<M> {
     pub(crate) now: Moment,
 }
 
-/// What was applied since the last snapshot.
+/// The amount applied since the last snapshot.
 #[derive(Clone, Copy, Default)]
 struct Since {
     entries: u64,
@@ -156,7 +156,7 @@ struct Since {
     commands: u64,
 }
 
-/// The loop's own counters and flags.
+/// The loop's counters and flags.
 pub(crate) struct Progress {
     pub(crate) applied: u64,
     /// Newest stamp that was applied, in milliseconds.
@@ -214,7 +214,7 @@ impl Progress {
     }
 }
 
-/// Why the loop ends: as a replica should, or as a crash would.
+/// The reason why the loop exits: an orderly stop, or the equivalent of a crash.
 pub(crate) enum End {
     Reason(StopReason),
     Crash,

@@ -1,7 +1,7 @@
-//! A leader whose own disk hangs gives the leadership away.
+//! A leader whose disk hangs transfers leadership.
 //!
-//! The others commit without its disk, but it applies, and so answers, only what it has on disk: while it
-//! leads, no client hears anything.
+//! The other replicas can commit without its disk, but the leader applies only entries that it has
+//! persisted. While it leads, no client gets a response.
 
 use raft::StateRole;
 
@@ -11,7 +11,8 @@ use crate::machine::StateMachine;
 /// Election timeouts that a leader's disk may stand still for while the others go on.
 const PATIENCE: usize = 2;
 
-/// For how long the newest entry on disk has been the same while newer ones were committed.
+/// Measures how long the newest entry on disk has stayed the same while newer entries were
+/// committed.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Standstill {
     persisted: u64,

@@ -1,9 +1,9 @@
-//! How long a follower waits for its leader before it stands for election: drawn anew each time.
+//! The randomized election timeout: how long a follower waits for its leader before it campaigns.
 //!
-//! Promises: one seed gives one series. raft-rs draws its own from a source that cannot be seeded,
-//! so what is drawn here replaces it before it is looked at.
+//! Promises: the same seed gives the same sequence. The random source of raft-rs cannot be seeded,
+//! so this value replaces its timeout before it is used.
 
-/// Draws a number of ticks, evenly from one to two election timeouts.
+/// Generates timeouts in ticks, uniformly between one and two election timeouts.
 pub(crate) struct Patience {
     state: u64,
 }

@@ -1,4 +1,4 @@
-//! The loop's part that hears other replicas.
+//! Handles messages from other replicas in the loop.
 
 use std::time::Duration;
 

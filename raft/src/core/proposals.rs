@@ -1,4 +1,4 @@
-//! Commands that wait for their outcome: not yet proposed, in the log, or passed on to the leader.
+//! Commands that wait for their outcome: queued, in the log, or forwarded to the leader.
 //!
 //! ```text
 //!             leader          committed here
@@ -8,8 +8,10 @@
 //!      └──── NotLeader ────┘  link lost, deadline ► Unknown
 //! ```
 //!
-//! Promises: every command gets one answer; `NoLeader` and `Full` only if it certainly was not and
-//! will not be applied. Does no IO; who calls delivers the answers.
+//! Promises: every command gets exactly one response. `NoLeader` and `Full` are returned only if
+//! the command was not and will not be applied.
+//!
+//! Does not: do IO. The caller delivers the responses.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Instant;
@@ -25,9 +27,10 @@ use crate::options::ReplicaId;
 const ENTRY_BYTES: usize = 256 << 10;
 const ENTRY_COMMANDS: usize = 512;
 
+/// The outcome of a proposal.
 pub(crate) type Answer = Result<Applied, ProposeError>;
 
-/// A command, and who wants to know. `R` is where the answer goes.
+/// A pending command. `R` is its response channel.
 pub(crate) struct Proposal<R> {
     pub(crate) command: Bytes,
     pub(crate) deadline: Instant,
@@ -35,6 +38,7 @@ pub(crate) struct Proposal<R> {
     pub(crate) reply: R,
 }
 
+/// The recipient of a proposal's outcome.
 struct Waiter<R> {
     deadline: Instant,
     reply: R,
@@ -46,6 +50,7 @@ struct Proposed<R> {
     waiters: Vec<Option<Waiter<R>>>,
 }
 
+/// A proposal that was forwarded to the leader.
 struct Forwarded<R> {
     to: ReplicaId,
     proposal: Proposal<R>,

@@ -21,16 +21,19 @@ const ASKED_MAX: usize = 16;
 const PATIENCE_MIN: u32 = 4;
 const PATIENCE_MAX: u32 = 64;
 
+/// A pending read.
 pub(crate) struct Read<R> {
     pub(crate) deadline: Instant,
     pub(crate) reply: R,
 }
 
+/// A read index request in flight.
 struct Asked<R> {
     reads: Vec<Read<R>>,
     age_ticks: u32,
 }
 
+/// The outcome of a read.
 pub(crate) type Answer = Result<u64, ReadError>;
 
 pub(crate) struct Reads<R> {

@@ -1,4 +1,4 @@
-//! The loop's part that carries out what raft wants done.
+//! Processes the readies of raft-rs in the loop: sends, persists and applies.
 
 use raft::eraftpb::{Entry, EntryType, Message, MessageType};
 use raft::{ReadState, Ready};

@@ -1,7 +1,8 @@
-//! Whose disk is nearly full.
+//! Tracks which replicas are low on disk space.
 //!
-//! A replica whose disk is full ends. So what can wait is refused here while this one's disk has little
-//! room, and everywhere while so many have little that the rest could not go on without them.
+//! A replica stops when its disk is full. Commands that can wait are therefore refused on a replica
+//! that is low on space. They are refused on all replicas while so many are low that the rest would
+//! have no quorum.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -11,6 +12,7 @@ use crate::options::ReplicaId;
 /// What was heard longer ago counts no more.
 const HEARD_FOR: Duration = Duration::from_secs(10);
 
+/// The replicas that have reported low disk space.
 #[derive(Debug, Default)]
 pub(crate) struct Room {
     /// Whether this replica's own disk is nearly full.

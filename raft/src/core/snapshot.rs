@@ -135,7 +135,10 @@ impl<M: StateMachine> Core<M> {
         if let Some(unused) = self.progress.incoming.take()
             && let Err(error) = self.snapshots.remove(&unused.path)
         {
-            tracing::warn!(path = %unused.path.display(), %error, "cannot remove an unused snapshot");
+            tracing::warn!(
+                path = %unused.path.display(), %error,
+                "cannot remove an unused snapshot"
+            );
         }
         // The peer may be gone.
         let _ = accepted.send(known);

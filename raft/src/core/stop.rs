@@ -1,4 +1,5 @@
-//! The loop's part that ends a replica: hands over, answers everybody, leaves the files whole.
+//! Stops a replica: transfers leadership, responds to all pending requests and leaves the files
+//! intact.
 
 use std::sync::mpsc::Receiver;
 use std::time::{Duration, Instant};

@@ -1,4 +1,4 @@
-//! Which file is to blame; raft-engine does not tell.
+//! Identifies the damaged file, which raft-engine does not report.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

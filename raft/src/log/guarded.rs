@@ -1,15 +1,14 @@
-//! Files as raft-engine sees them, with an eye on what it does to them.
+//! A file system layer that guards against raft-engine's truncation of its log.
 //!
-//! raft-engine cuts off whatever it cannot read at the end of its newest file. After a power cut that
-//! is right: the last batch may be torn, and nobody was told of it. But it would do the same to
-//! batches that were synced and damaged later, and with them entries would go that this replica has
-//! acknowledged.
+//! raft-engine truncates unreadable data at the end of its newest file. That is correct after a
+//! power cut, because the last batch may be torn and was never acknowledged. It would also truncate
+//! batches that were synced and damaged later, and lose entries that this replica has acknowledged.
 //!
-//! Promises: nothing is cut off that is known to have been synced; opening the log fails instead, and
-//! the files stay as they are. After the first failed sync nothing is written any more, for nobody
-//! knows what the disk holds then: raft-engine is told that all went well, and [`Guarded::ended`]
-//! tells the rest. What the next process reads is on the disk before it reads it, and the head of a
-//! file before its first batch is begun.
+//! Promises: data that is known to be synced is never truncated. Opening the log fails instead, and
+//! the files stay unchanged. After the first failed sync nothing more is written, because the
+//! disk's contents are unknown. raft-engine sees success, and [`Guarded::ended`] reports the
+//! failure. Data is synced before the next process reads it, and a file's header is synced before
+//! its first batch starts.
 
 use std::fs;
 use std::io::{self, Read, Seek, SeekFrom, Write};
@@ -27,7 +26,7 @@ pub(super) struct Guarded<F: FileSystem> {
     watch: Arc<Watch>,
 }
 
-/// What is known of all files together.
+/// The state that all guarded files share.
 struct Watch {
     directory: PathBuf,
     secret: Secret,
@@ -39,6 +38,7 @@ struct Watch {
     seen: Mutex<Seen>,
 }
 
+/// The observations of file operations so far.
 #[derive(Default)]
 struct Seen {
     failure: Option<io::Error>,

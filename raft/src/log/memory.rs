@@ -17,6 +17,7 @@ pub struct MemoryLog {
     content: Arc<Mutex<Content>>,
 }
 
+/// The data that all clones of a log share.
 #[derive(Default)]
 struct Content {
     state: Option<Durable>,

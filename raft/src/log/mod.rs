@@ -1,10 +1,9 @@
-//! The log on disk: what a replica must not forget.
+//! The durable Raft log.
 //!
-//! [`LogStore`] is the durable part, with two implementations: [`EngineLog`] on raft-engine and
-//! [`MemoryLog`] for tests and simulation. [`SimulatedDisk`] is what the first runs on where crashes
-//! and damage are to be had at will. `storage` is the view that raft-rs reads, with the
-//! newest entries in memory; `writer` is the thread that writes and syncs, so that the loop never
-//! waits for a disk.
+//! [`LogStore`] has two implementations: [`EngineLog`] on raft-engine, and [`MemoryLog`] for tests
+//! and simulation. The first can run on a [`SimulatedDisk`], which injects crashes and damage.
+//! `storage` is the view that raft-rs reads, with the newest entries in memory. `writer` is the
+//! thread that writes and syncs, so that the loop never waits for the disk.
 
 mod block_cache;
 mod damage;

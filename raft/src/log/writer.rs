@@ -39,6 +39,7 @@ pub(crate) struct Append {
     pub(crate) messages: Vec<(ReplicaId, PeerMessage)>,
 }
 
+/// A job for the writer.
 enum Work {
     Append(Append),
     Compact(Durable),
@@ -46,20 +47,20 @@ enum Work {
     Stop,
 }
 
-/// The loop's end.
+/// The loop's handle to the writer.
 pub(crate) struct Writer {
     work: Sender<Work>,
     abandoned: Arc<AtomicBool>,
     hand: Hand,
 }
 
-/// Who writes.
+/// Selects whether a thread or the caller does the writing.
 enum Hand {
     Thread(Option<JoinHandle<()>>),
     Shared(Arc<Mutex<Scribe>>),
 }
 
-/// What the writer writes to, and whom it tells.
+/// The log that the writer writes to, and the recipients of its results.
 pub(crate) struct Desk {
     pub(crate) log: Arc<dyn LogStore>,
     pub(crate) snapshots: Snapshots,
@@ -139,7 +140,7 @@ impl Writer {
     }
 }
 
-/// The other end: takes the work in order.
+/// The worker that processes write jobs in order.
 pub(crate) struct Scribe {
     desk: Desk,
     abandoned: Arc<AtomicBool>,

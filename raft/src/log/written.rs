@@ -11,7 +11,7 @@
 //! Promises: a record is recognised among any other bytes, also those of a client, for it begins with
 //! a number that only this log's directory knows.
 
-/// One record.
+/// A marker that records how far the log was written.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Written {
     /// Batches so far.
@@ -22,7 +22,7 @@ pub(super) struct Written {
     pub(super) state: u32,
 }
 
-/// What records of one log begin with.
+/// The number with which all markers of one log start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Secret(pub(super) u64);
 

@@ -1,7 +1,7 @@
-//! What may be changed about a group's members, and why not.
+//! Validates membership changes.
 //!
-//! Promises: a change that is complete or under way is granted again, so that whoever lost the
-//! answer may ask once more. None is granted that would leave the group without a running quorum.
+//! Promises: a change that is complete or in progress is granted again, so a caller that lost the
+//! response can retry. No change is granted that would leave the group without a running quorum.
 
 use std::net::SocketAddr;
 
@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::{Joining, Members, Past};
 use crate::options::ReplicaId;
 
-/// A change of the group.
+/// A membership change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Change {
     /// A replica that was started with an empty disk learns the log, then gets a vote.
@@ -33,7 +33,7 @@ pub enum Change {
     },
 }
 
-/// What to do about a change that is wanted.
+/// The decision on a requested change.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
     /// It is so, or on its way.
@@ -44,7 +44,7 @@ pub(crate) enum Verdict {
     Transfer(ReplicaId),
 }
 
-/// Why members stay as they are. The texts say what to do instead.
+/// The reason why a membership change is refused. The texts say what to do instead.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Refusal {
     #[error("replica {0} is not in this group; list the replicas to see its members")]

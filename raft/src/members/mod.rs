@@ -1,4 +1,4 @@
-//! Who belongs to a group, and how that may change. Pure.
+//! Group membership and its transitions. Pure.
 //!
 //! ```text
 //!   add:      ─► learner ─ caught up ─► voter
@@ -7,13 +7,14 @@
 //!   remove:   voter ─► gone
 //! ```
 //!
-//! The log holds whole [`Members`]; what raft-rs has to do is the difference to those before. A
-//! replica that joins stands in them until it is a voter, so whichever replica leads goes on with
-//! it, however many leaders are lost on the way.
+//! The log stores complete [`Members`] values, and raft-rs receives the difference from the
+//! previous one. A joining replica is recorded there until it is a voter, so any new leader
+//! continues the change.
 //!
-//! Promises: no more than one voter changes at a time outside a joint step; a joint step is left
-//! explicitly; a learner gets a vote only once it has caught up. Does not: judge what is wanted, which
-//! `change` does.
+//! Promises: outside a joint configuration, at most one voter changes at a time. A joint
+//! configuration is left explicitly. A learner becomes a voter only after it has caught up.
+//!
+//! Does not: validate requested changes; `change` does.
 
 mod change;
 mod standing;
@@ -62,7 +63,7 @@ pub struct Joining {
     pub replaces: Option<ReplicaId>,
 }
 
-/// What a removed replica was.
+/// The role that a removed replica had.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Past {
     /// It has promised votes and entries under its id, which must therefore not come back.

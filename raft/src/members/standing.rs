@@ -1,11 +1,11 @@
-//! Who may call: what a replica is to one that it dials.
+//! Classifies a replica that connects to this one, to decide whether it is admitted.
 
 use berth_wire::planted::{self, Bug};
 
 use super::Members;
 use crate::options::ReplicaId;
 
-/// What a caller is to this replica.
+/// The membership status of a connecting replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Standing {
     Member,

@@ -1,7 +1,7 @@
-//! Our own mirror of raft-rs's messages.
+//! berth's own encoding of raft-rs messages.
 //!
-//! Promises: protobuf never meets bytes from the network. What comes from a peer is checked before
-//! raft-rs sees it, for raft-rs takes wrong messages for its own mistakes and panics.
+//! Promises: protobuf never parses bytes from the network. A peer's message is validated before
+//! raft-rs sees it, because raft-rs treats an invalid message as its own bug and panics.
 
 use bytes::Bytes;
 use raft::eraftpb::{Entry, EntryType, Message, MessageType};
@@ -31,8 +31,8 @@ pub(crate) struct RaftMessage {
     priority: i64,
 }
 
-/// Kinds that may travel. raft-rs's local kinds and its own forwarding of proposals are not among
-/// them.
+/// The message kinds that may be sent. The local kinds of raft-rs and its proposal forwarding are
+/// excluded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 enum Kind {
     Append,
@@ -74,7 +74,7 @@ struct WireSnapshot {
     voters_outgoing: Vec<u64>,
 }
 
-/// Why a peer's message is not shown to raft-rs.
+/// The reason why a peer's message is not passed to raft-rs.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Refused {
     #[error("message from replica {named} arrived on the link of replica {link}")]

@@ -1,4 +1,4 @@
-//! What replicas say to each other: raft's messages, which `mirror` holds, and our own requests.
+//! The protocol between replicas: Raft messages (see `mirror`) and berth's own requests.
 
 mod mirror;
 
@@ -19,7 +19,7 @@ pub(crate) use mirror::RaftMessage;
 pub(crate) const PROTOCOL_MIN: u16 = 1;
 pub(crate) const PROTOCOL_MAX: u16 = 2;
 
-/// The first message of a dialled link, after Hello.
+/// The first message on an outgoing link, after Hello.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Open {
     pub(crate) from: ReplicaId,
@@ -28,6 +28,7 @@ pub(crate) struct Open {
     pub(crate) address: Option<SocketAddr>,
 }
 
+/// The purpose for which a link is opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Purpose {
     /// Frames of `Vec<PeerMessage>` one way, pulses the other.
@@ -137,7 +138,7 @@ impl PeerMessage {
     }
 }
 
-/// What became of a command that was passed on.
+/// The outcome of a forwarded command.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum Outcome {
     Applied {

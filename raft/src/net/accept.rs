@@ -1,4 +1,4 @@
-//! The raft listener: lets peers in and hears them.
+//! The Raft listener: authenticates peers and receives their messages.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, PoisonError};

@@ -1,14 +1,16 @@
-//! Links to the other replicas, on a thread and a runtime of their own, so that no flood at another
-//! door of the process can keep heartbeats waiting.
+//! Links to the other replicas. They have their own thread and runtime, so that load on other
+//! listeners cannot delay heartbeats.
 //!
 //! ```text
 //!   outbox queue ─► dial: one link to each peer, messages one way, pulses back
 //!   listener     ─► accept: a peer's messages, or a snapshot of it ─► inbox
 //! ```
 //!
-//! Promises: a peer is known by its certificate: role scheduler, our cell, and its replica id as
-//! id. A silent link is dropped and dialled again. Does not: deliver; a lost message is raft's
-//! business, a lost request ends as `Unknown`.
+//! Promises: a peer is identified by its certificate, which must have the role scheduler, this
+//! cell, and the replica id as its id. An idle link is dropped and reconnected.
+//!
+//! Does not: guarantee delivery. Raft recovers from lost messages, and a lost request ends as
+//! `Unknown`.
 
 mod accept;
 mod dial;
@@ -45,7 +47,7 @@ const PULSE: Duration = Duration::from_secs(1);
 /// A link that was silent for this long is dead.
 const SILENCE: Duration = Duration::from_secs(5);
 
-/// What every link needs.
+/// The dependencies that all links share.
 #[derive(Clone)]
 pub(crate) struct Context {
     pub(crate) id: ReplicaId,

@@ -1,13 +1,14 @@
-//! What travels between replicas that are turned by hand.
+//! Packets between stepped replicas.
 
 use bytes::Bytes;
 
 use crate::message::{PeerMessage, RaftMessage};
 
-/// What travels between replicas.
+/// A packet between replicas.
 #[derive(Clone, Debug)]
 pub struct Letter(pub(super) Content);
 
+/// The payload of a packet.
 #[derive(Clone, Debug)]
 pub(super) enum Content {
     Message(PeerMessage),

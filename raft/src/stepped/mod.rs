@@ -1,15 +1,15 @@
-//! A replica without threads, clocks, sockets and files of its own, for simulation: whoever holds it
-//! says what time it is, carries its letters and does its writing, in whatever order.
+//! A replica without its own threads, clocks, sockets or files, for simulation. The caller supplies
+//! the time, delivers its packets and performs its writes, in any order.
 //!
 //! ```text
-//!   deliver, propose, read ─► turn ─► letters to peers
-//!                              ▲ └──► writes ── write ──► more letters
+//!   deliver, propose, read ─► turn ─► packets to peers
+//!                              ▲ └──► writes ── write ──► more packets
 //!                              └──────────────────┘
 //! ```
 //!
-//! Promises: the same calls give the same replica, bit by bit. The loop, what it decides and what it
-//! waits for are those that ship; only what stands around them is different. Dropping it is a crash:
-//! what was not written is lost, and so are letters that were not taken.
+//! Promises: the same calls give the same replica, bit for bit. The loop, its decisions and its
+//! waits are the production code; only the environment differs. Dropping the replica is a crash:
+//! unwritten data and uncollected packets are lost.
 
 mod letter;
 
@@ -52,7 +52,7 @@ pub use letter::Letter;
 /// A snapshot that is not answered for this long was not delivered.
 const SNAPSHOT_PATIENCE: Duration = Duration::from_secs(10);
 
-/// What a replica leaves behind when it ends. Clones are the same.
+/// The durable state that outlives a replica. Clones share it.
 #[derive(Clone)]
 pub struct Disk {
     log: Arc<dyn LogStore>,
@@ -72,7 +72,7 @@ impl Disk {
     }
 }
 
-/// Why a replica is no more.
+/// The reason why a replica has stopped.
 #[derive(Debug)]
 pub enum Ended {
     Stopped(StopReason),
@@ -80,10 +80,10 @@ pub enum Ended {
     LogFailed(Option<LogError>),
 }
 
-/// Whoever waits looks into it.
+/// A slot for a response, which the caller polls.
 pub type Answer<T> = oneshot::Receiver<T>;
 
-/// A change of the group that somebody asked for.
+/// A pending membership change request.
 pub struct Asking(Answer<Granted>);
 
 impl Asking {

@@ -1,10 +1,11 @@
-//! Writes backups of this replica's fleet into a directory, in its turn, and removes old ones.
+//! Writes scheduled backups of this replica's fleet to a directory and removes old ones.
 //!
-//! Promises: a backup appears under its name when it is whole and on the disk, and what was left
-//! half written goes; trouble is logged and counted, tried again a while later, and never keeps the
-//! replica from its work; whatever the trouble is, the age of the newest backup that was seen goes on; while
-//! the cell does not confirm that its state is the newest it writes none. Does not: decide when;
-//! `backup::schedule` does.
+//! Promises: a backup gets its final name only when it is complete and synced, and partial files
+//! are removed. An error is logged, counted and retried later, and never blocks the replica. The
+//! age of the newest known backup keeps being reported during errors. No backup is written while
+//! the cell cannot confirm that this replica's state is current.
+//!
+//! Does not: decide when; `backup::schedule` does.
 
 use super::clock;
 use super::reader::Reader;

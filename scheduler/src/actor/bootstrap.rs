@@ -1,4 +1,4 @@
-//! Sets a new cell up: whichever replica leads first proposes what the configuration names.
+//! Bootstraps a new cell: the first leader proposes the configured clusters and endpoints.
 
 use super::machine::Published;
 use super::proposer::Proposer;

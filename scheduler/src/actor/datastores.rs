@@ -1,4 +1,4 @@
-//! Shows what datastores are charged and may be, and which of them an operator should see to.
+//! Exports datastore metrics: allocation, limit and alarms.
 
 use super::machine::Published;
 use crate::fleet::Fleet;

@@ -1,8 +1,8 @@
-//! Keeps room on the disk that the log is on: a full one would end the replica.
+//! Protects the log's disk from filling up, which would stop the replica.
 //!
-//! Promises: while less is free than the low-water mark, the replica refuses what can wait; what
-//! frees space, reads, and what keeps the cell alive go on. It ends by itself once there is a little
-//! more room than that again, so that the two do not take turns. Both are logged.
+//! Promises: below the low-water mark, the replica rejects commands that can wait. Reads, commands
+//! that free space, and commands that keep the cell alive continue. The restriction ends
+//! automatically slightly above the mark, to avoid flapping. Both transitions are logged.
 
 use crate::options::SpaceOptions;
 use berth_metrics::disk::DiskMetrics;
@@ -31,7 +31,10 @@ pub(super) async fn run(
         let free = match tokio::task::spawn_blocking(move || probe(&path)).await {
             Ok(Ok(free)) => free,
             Ok(Err(error)) => {
-                tracing::warn!(%error, directory = %directory.display(), "cannot read the free disk space");
+                tracing::warn!(
+                    %error, directory = %directory.display(),
+                    "cannot read the free disk space"
+                );
                 continue;
             }
             Err(_) => return,
@@ -49,7 +52,10 @@ pub(super) async fn run(
                     "disk space is low: client requests that do not free space are rejected"
                 );
             } else {
-                tracing::info!(%directory, free, "disk space has recovered: client requests are accepted again");
+                tracing::info!(
+                    %directory, free,
+                    "disk space has recovered: client requests are accepted again"
+                );
             }
         }
     }

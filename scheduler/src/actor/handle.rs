@@ -1,8 +1,11 @@
-//! The handle that the rest of the process holds: submit a command, read a fleet, watch it.
+//! The handle through which the rest of the process submits commands, and reads and watches the
+//! fleet.
 //!
-//! Promises: an accepted command is in the log of a majority and applied on this replica, so that
-//! a later look at [`Scheduler::watch`] shows it. A request that was tried twice has one effect:
-//! every command carries an idempotency key. Does not: check who asks; the listeners do.
+//! Promises: an accepted command is in the log of a majority and applied on this replica, so
+//! [`Scheduler::watch`] shows it afterwards. Every command carries an idempotency key, so a retried
+//! request has one effect.
+//!
+//! Does not: authorize callers; the listeners do.
 
 use super::clock;
 use super::machine::Published;
@@ -114,6 +117,7 @@ pub struct Scheduler {
     shared: Arc<Shared>,
 }
 
+/// The state that all clones of the handle share.
 struct Shared {
     cell: CellId,
     replica: ReplicaHandle,
@@ -127,7 +131,7 @@ struct Shared {
     running: Mutex<Option<Running>>,
 }
 
-/// What `start` made.
+/// The components that `start` created.
 pub(super) struct Parts {
     pub cell: CellId,
     pub replica: ReplicaHandle,

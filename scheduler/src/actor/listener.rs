@@ -1,7 +1,8 @@
-//! Nodes dial in here: mutual TLS, Hello, `Register`; then a session actor has the link.
+//! The listener for nodes: mutual TLS, Hello and `Register`. A session actor then takes over the
+//! link.
 //!
-//! Promises: at most [`HANDSHAKES`] strangers at a time, each for a bounded time; only
-//! certificates of role node get as far as Hello, and the host is the one in the certificate.
+//! Promises: at most [`HANDSHAKES`] unauthenticated connections are open, each for a limited time.
+//! Only a certificate with role node reaches the Hello, and the certificate determines the host.
 
 use super::node_session::{NodeSession, Surroundings};
 use actix::ArbiterHandle;
@@ -19,14 +20,14 @@ const REGISTER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Pause after a failed accept: without file descriptors it fails at once, again and again.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
-/// What a connection needs on its way to a session.
+/// Everything that is needed to turn a connection into a session.
 #[derive(Clone)]
 pub(super) struct Door {
     pub tls: Tls,
     pub around: Surroundings,
 }
 
-/// Why a connection did not become a registration.
+/// The reason why a connection did not register.
 #[derive(Debug, thiserror::Error)]
 enum Turned {
     #[error("connection failed")]

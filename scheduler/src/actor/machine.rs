@@ -1,11 +1,12 @@
-//! The fleet as the replica's state machine: decodes, applies, publishes.
+//! The fleet as the replica's state machine: decodes and applies commands, and publishes the
+//! result.
 //!
-//! Promises: what is published was applied whole, and a [`Reign`] that says this replica leads is
-//! published after the fleet that it leads with. A fleet is published at once where it is looked
-//! at; a follower that nobody watches and that is busy publishes it a few times a second, for each
-//! published fleet makes the next commands copy what they change. A command or snapshot that cannot
-//! be read ends the process: a replica that skipped it would hold another fleet than its peers. Why is in
-//! the log's last lines.
+//! Promises: a published fleet never contains a partly applied command. A [`Reign`] that makes this
+//! replica the leader is published after the fleet that it leads with. A watched fleet is published
+//! immediately. A busy follower without watchers publishes a few times per second, because each
+//! published fleet forces later commands to copy the data that they change. An unreadable command
+//! or snapshot ends the process, because skipping it would make the replica diverge. The last log
+//! lines give the reason.
 
 use super::clock;
 use super::watching::Watchers;
@@ -20,7 +21,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
-/// Who leads, as far as this replica knows.
+/// The current leader, as far as this replica knows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reign {
     /// This replica, with everything applied that earlier leaders committed.
@@ -48,7 +49,7 @@ impl Reign {
     }
 }
 
-/// What the machine publishes.
+/// The values that the state machine publishes.
 #[derive(Clone, Debug)]
 pub struct Published {
     pub fleet: watch::Receiver<Arc<Fleet>>,
@@ -61,7 +62,7 @@ pub struct Published {
     pub watchers: Watchers,
 }
 
-/// How much a follower applied lately.
+/// The recent apply rate of a follower.
 struct Pace {
     since: Instant,
     bytes: usize,

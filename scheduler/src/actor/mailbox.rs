@@ -19,6 +19,7 @@ pub(super) struct Posted<M> {
     _ticket: Ticket,
 }
 
+/// Counts one message as queued until it is dropped.
 struct Ticket(IntGauge);
 
 impl Drop for Ticket {

@@ -1,4 +1,5 @@
-//! The shells around the pure parts: take a message, ask, carry out, count.
+//! The actors around the pure modules. Each receives a message, calls pure code, carries out the
+//! result and updates metrics.
 //!
 //! ```text
 //!  replica thread: machine ── Arc<Fleet>, Reign ─┬─► planner ── Place ──────────► proposer ─► replica
@@ -9,9 +10,9 @@
 //!                                                └─► handle: submit, place, read, watch, what_if
 //! ```
 //!
-//! Promises: only a replica that leads and has applied everything of earlier leaders plans,
-//! admits nodes or counts silence. Whatever an actor holds can be lost: it is found again from the
-//! fleet and from what nodes say when they register.
+//! Promises: a replica plans, admits nodes and runs heartbeat timers only while it is the leader
+//! and has applied all entries of earlier leaders. All actor state can be lost: it is rebuilt from
+//! the fleet and from the nodes' registrations.
 
 mod backups;
 mod bootstrap;
@@ -56,8 +57,8 @@ fn changes<T: Send + Sync + 'static>(
     })
 }
 
-/// Held by the actors that a leader cannot do without. A panic in one of them would take it away
-/// silently, for nothing starts it again: the process ends instead, and another replica leads.
+/// A guard held by the actors that a leader needs. Nothing restarts an actor that panics, so the
+/// guard ends the process and another replica becomes the leader.
 struct EndsTheProcess;
 
 impl Drop for EndsTheProcess {

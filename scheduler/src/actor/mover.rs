@@ -1,5 +1,6 @@
-//! The loop that has container VMs moved: while this replica leads, it keeps what nodes measured, asks `mobility` twice
-//! a second and proposes what that says. Runs on a thread of its own, for a plan is pure computing.
+//! The migration loop. While this replica is the leader, it records the nodes' usage, calls
+//! `mobility` twice per second and proposes the resulting moves. It has its own thread because
+//! planning is CPU-bound.
 
 use super::EndsTheProcess;
 use super::clock::Ticker;
@@ -25,7 +26,7 @@ const INBOX: usize = 16_384;
 /// How long a replica may take to show what it has answered.
 const SHOWN: Duration = Duration::from_secs(5);
 
-/// What one host measured.
+/// The resource usage that one host reported.
 pub(super) type Measured = (HostId, Vec<(ContainerId, Resources)>);
 
 pub(super) struct MoverLoop {
@@ -39,7 +40,7 @@ pub(super) struct MoverLoop {
     ticker: Ticker,
 }
 
-/// What is kept for one reign.
+/// State that lasts for one leadership term.
 struct Ruling {
     reign: Reign,
     mover: Mover,
@@ -149,7 +150,10 @@ impl MoverLoop {
                 tracing::info!(%number, %container, %from, %to, total_ms, downtime_ms, "migrated");
             }
             Outcome::Failed { why } | Outcome::Cancelled { why } => {
-                tracing::warn!(%number, %container, %from, %to, %why, "migration failed or was cancelled");
+                tracing::warn!(
+                    %number, %container, %from, %to, %why,
+                    "migration failed or was cancelled"
+                );
             }
         }
     }

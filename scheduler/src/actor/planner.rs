@@ -1,6 +1,6 @@
-//! The planning loop of one share of the container VMs that wait: wakes when the fleet or the
-//! reign changes, plans while this replica leads, keeps several `Place` under way. Runs on a thread
-//! of its own, for a plan is pure computing.
+//! The planning loop for one share of the waiting container VMs. It wakes when the fleet or the
+//! leadership changes, plans while this replica is the leader, and keeps several `Place` commands
+//! in flight. It has its own thread because planning is CPU-bound.
 
 use super::clock::{self, Ticker};
 use super::machine::{Published, Reign};
@@ -198,14 +198,20 @@ impl PlannerActor {
         for ((item, since), answer) in items.iter().zip(since).zip(answers) {
             let outcome = match (&item.decision, answer) {
                 (_, Err(rejection)) => {
-                    tracing::debug!(container = %item.container, %rejection, "placement decision rejected");
+                    tracing::debug!(
+                        container = %item.container, %rejection,
+                        "placement decision rejected"
+                    );
                     "rejected"
                 }
                 (Decision::Datastore(_), Ok(_)) => "datastore",
                 (Decision::Host { .. } | Decision::Bound { .. }, Ok(_)) => "host",
                 (Decision::Displace { host, victims }, Ok(_)) => {
                     let (container, victims) = (item.container, victims.len());
-                    tracing::info!(%container, %host, victims, "preempting lower-priority workloads");
+                    tracing::info!(
+                        %container, %host, victims,
+                        "preempting lower-priority workloads"
+                    );
                     "displace"
                 }
                 (Decision::Nowhere(explanation), Ok(_)) => {

@@ -33,7 +33,7 @@ pub(super) enum ProposeFailure {
     Trouble(#[from] ProposeError),
 }
 
-/// A command of ours that was applied.
+/// A command that the scheduler proposed and that was applied.
 #[derive(Debug)]
 pub(super) struct Done {
     pub index: u64,

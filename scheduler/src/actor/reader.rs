@@ -1,8 +1,8 @@
-//! How new the state of this replica is, and the way to one that is new enough.
+//! Tracks the freshness of this replica's state, and waits for a fresh one.
 //!
-//! Promises: after [`Reader::newest`] the published fleet holds everything that was acknowledged before
-//! the call, anywhere in the cell. An age counts from a moment at which the cell confirmed the state, on
-//! a clock that never goes back.
+//! Promises: after [`Reader::newest`], the published fleet contains everything that the cell
+//! acknowledged before the call. The age is measured on a monotonic clock from the last
+//! confirmation by the cell.
 
 use super::clock;
 use super::handle::ReadError;
@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 const EVERY: Duration = Duration::from_secs(1);
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// Cheap to clone; every clone knows what another was told.
+/// Tracks how fresh this replica's state is. Cheap to clone; clones share their state.
 #[derive(Clone)]
 pub(super) struct Reader {
     replica: ReplicaHandle,

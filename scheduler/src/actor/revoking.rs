@@ -1,4 +1,4 @@
-//! Tells this process whose certificates the cell has revoked: its listeners and links look there.
+//! Copies the cell's certificate revocations to this process's listeners and links.
 
 use berth_model::certificate::{Revocations, by_name};
 use berth_wire::tls::Tls;

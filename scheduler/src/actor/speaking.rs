@@ -1,6 +1,6 @@
-//! Tells the cell what it has to know of this replica: which commands it reads, and where nodes reach
-//! it. As leader forgets those who left the group, and raises the cell's feature level once every
-//! replica reads more.
+//! Publishes this replica's info in the cell: the commands that it can decode, and its address for
+//! nodes. The leader also removes the info of replicas that left the group, and raises the cell's
+//! feature level once every replica supports a higher one.
 
 use super::machine::Published;
 use super::proposer::Proposer;

@@ -196,7 +196,7 @@ pub async fn start(
     Ok(Scheduler::new(parts))
 }
 
-/// What has to end with the scheduler.
+/// The tasks and threads that must stop with the scheduler.
 pub(super) struct Running {
     dispatcher: Addr<Dispatcher>,
     tasks: Vec<AbortHandle>,

@@ -1,7 +1,8 @@
-//! Who looks at fleets on this replica.
+//! Tracks the watchers of the fleet on this replica.
 //!
-//! Promises: while a [`Watching`] is held, every fleet that is applied is published at once. Does
-//! not: publish; the machine does, and asks here whether somebody would see it.
+//! Promises: while a [`Watching`] exists, every applied fleet is published immediately.
+//!
+//! Does not: publish. The state machine does, and checks here whether there is a watcher.
 
 use crate::fleet::Fleet;
 use std::ops::{Deref, DerefMut};
@@ -24,7 +25,7 @@ impl Watchers {
     }
 }
 
-/// One who looks.
+/// Counts as one watcher until it is dropped.
 #[derive(Debug)]
 pub struct Watching(Watchers);
 

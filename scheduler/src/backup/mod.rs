@@ -1,14 +1,17 @@
-//! Backups: a fleet in a file that can be checked without a cell.
+//! The backup file format: a fleet in a file that can be verified without a cell.
 //!
 //! ```text
 //! "berth backup\n" | record: header | record: chunk 0 | … | record: end
 //! record = length u32, little-endian | envelope (format, version, checksum) | payload
 //! ```
-//! The chunks are the fleet's own snapshot, cut; the end holds their number and a digest of all.
 //!
-//! Promises: a file that was cut off, or damaged in any bit, is refused and says where; what
-//! [`read`] answers was one state of the cell, and passes the fleet's own checks.
-//! Does not: hold container VMs' disks, images, certificates or configuration.
+//! The chunks are consecutive pieces of the fleet's snapshot. The end record holds the number of
+//! chunks and a digest of all of them.
+//!
+//! Promises: a truncated or damaged file is rejected, and the error gives the position. A fleet
+//! that [`read`] returns was one state of the cell and passes the fleet's own checks.
+//!
+//! Does not: contain the disks of container VMs, images, certificates or configuration.
 
 mod errors;
 #[cfg(test)]
@@ -36,7 +39,7 @@ const CHUNK_BYTES: usize = 256 << 10;
 /// Longest record: a chunk with its number and envelope.
 const RECORD_MAX: usize = CHUNK_BYTES + 64;
 
-/// What a backup is of; version 1, frozen.
+/// Identifies the state in a backup. Version 1, frozen.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Header {
     pub cell: CellId,
@@ -51,7 +54,7 @@ pub struct Header {
     pub build: String,
 }
 
-/// Version 1, frozen.
+/// The last record of a backup. Version 1, frozen.
 #[derive(Serialize, Deserialize)]
 struct End {
     chunks: u32,

@@ -1,5 +1,5 @@
-//! What earlier releases wrote, read by this build: a log of commands, and a backup of the state that
-//! it leads to. Both are in `releases/` and are never changed. Later releases are in `tests/releases`.
+//! Tests that this build reads the command log and the matching backup of earlier releases. Both
+//! files are in `releases/` and never change. Later releases are in `tests/releases`.
 
 use super::read;
 use crate::fleet::testing::vm_id;

@@ -1,9 +1,11 @@
-//! A replica's files made of a backup, or of what one replica has left: offline.
+//! Creates a replica's files offline, from a backup or from one surviving replica.
 //!
-//! Promises: what begins is a group of this one replica in a new incarnation, and a roll call: the
-//! first leader touches nothing on any host until each has said what runs there. Whoever holds a
-//! revision or page token of before is told that it is gone.
-//! Does not: bring back what was acknowledged after the backup, or what only lost replicas had.
+//! Promises: the result is a single-replica group in a new incarnation, with a roll call. The first
+//! leader changes nothing on any host until every host has reported its running VMs. Earlier
+//! revisions and page tokens are reported as gone.
+//!
+//! Does not: recover commands that were acknowledged after the backup, or that only lost replicas
+//! had.
 
 use super::Backup;
 use crate::fleet::Fleet;
@@ -14,7 +16,7 @@ use berth_raft::{ReplicaId, StateMachine, Status};
 use std::net::SocketAddr;
 use std::path::Path;
 
-/// A cell that can be started now.
+/// A restored cell that is ready to start.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Begun {
     pub cell: CellId,
@@ -85,7 +87,7 @@ fn begun(fleet: &Fleet, replica: ReplicaId, unconfirmed: u64) -> Result<Begun, R
     })
 }
 
-/// The fleet as a machine that nobody watches.
+/// The fleet as a state machine that publishes nothing, for offline recovery.
 #[derive(Default)]
 struct Remains {
     fleet: Fleet,

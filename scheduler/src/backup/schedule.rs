@@ -32,7 +32,7 @@ const EXTENSION: &str = "backup";
 const WRITING_MAX: Duration = Duration::from_secs(3600);
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 
-/// A backup in the directory, by its name.
+/// A backup file in the directory, as described by its name.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Kept {
     pub taken: Timestamp,

@@ -16,14 +16,14 @@ use super::state::{Shares, State, Whole, cost};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
 
-/// A move that was found worth making.
+/// A move that is worth its cost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Found {
     pub vm: usize,
     pub to: usize,
 }
 
-/// What stays the same while one plan is made.
+/// The inputs that stay constant while one plan is computed.
 pub struct Search<'a> {
     settings: &'a Settings,
     /// Hosts that may receive, by size, so that what a load is there is computed once for each.
@@ -34,7 +34,8 @@ pub struct Search<'a> {
 /// Fixed point of the weights.
 const WEIGHT_BITS: u32 = 32;
 
-/// How the dimensions weigh at the moment: the derivative of the spread by the sum of squares.
+/// The current weight of each dimension: the derivative of the spread with respect to the sum of
+/// squares.
 pub struct Weights {
     cpu: i128,
     memory: i128,

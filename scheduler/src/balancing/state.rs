@@ -38,7 +38,7 @@ impl Sums {
     }
 }
 
-/// Shares of one host's cpu and memory that are in use, in millionths.
+/// The used shares of one host's CPU and memory, in millionths.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Shares {
     pub cpu: u64,
@@ -51,8 +51,9 @@ impl Shares {
     }
 }
 
-/// The size of a host turned round, so that shares of it cost a multiplication. They are a little
-/// below the exact ones: good for ranking, where one and the same function ranks all.
+/// The reciprocal of a host's size, so that computing a share costs one multiplication. The results
+/// are slightly below the exact shares, which is fine for ranking because all candidates use the
+/// same function.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Whole {
     cpu: u64,
@@ -86,7 +87,7 @@ fn share(part: u64, whole: u64) -> u64 {
     u64::try_from(share).unwrap_or(u64::MAX).min(1_000 * ONE)
 }
 
-/// Positions, loads and charges.
+/// The positions, loads and allocations while a plan is computed.
 #[derive(Clone, Debug)]
 pub struct State<'a> {
     pub hosts: &'a [HostRow],

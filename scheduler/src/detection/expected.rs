@@ -1,5 +1,6 @@
-//! Which machines a witness may soon have to start. The first of a kind on a host boots, which takes longer than
-//! all the rest of a restart; one that is told beforehand has a template by the time that the lease has ended.
+//! Predicts the kinds of VM that a witness may soon have to start. The first VM of a kind on a host
+//! needs a full boot, which takes longer than the rest of a restart. A host that is notified early
+//! has a template ready when the lease expires.
 
 use crate::fleet::Fleet;
 use berth_model::HostId;

@@ -1,4 +1,5 @@
-//! What is the matter with hosts that are not heard, and what follows: the leader's part of high availability.
+//! Failure detection, the leader's part of high availability: diagnoses unresponsive hosts and
+//! decides the next step.
 //!
 //! ```text
 //!  not heard for 2 s ─► witnesses watch its leases ─► sightings ─► JudgeHost ─► FenceHost
@@ -6,13 +7,16 @@
 //!                                   └── write the fence ◄─┼─────────────────────────┘
 //!                                                         └─► ConfirmFence
 //! ```
-//! Watching begins before a host is called silent, so that the two timers overlap. A connected host that has lost a
-//! datastore is watched in the same way, on that datastore alone.
 //!
-//! Promises: a host is fenced only for what is seen of it now, never for what an earlier leader recorded. One
-//! lease that is renewed outweighs any number that have ended. After a stall of its own, while it hears nobody, and while a
-//! cluster is braked, every timer begins anew. All of it can be lost: the next leader finds the same.
-//! Does not: read a clock, nor change the fleet; it names commands, and apply has the last word.
+//! Witnesses start watching before a host is declared unresponsive, so the two timers overlap. A
+//! connected host that has lost a datastore is watched in the same way, on that datastore only.
+//!
+//! Promises: a host is fenced only on current observations, never on the records of an earlier
+//! leader. One renewed lease outweighs any number of expired leases. All timers restart after the
+//! leader stalls, while no host responds, and while a cluster's brake is engaged. All state here
+//! can be lost: the next leader reaches the same result.
+//!
+//! Does not: read a clock or change the fleet. It returns commands, and apply validates them.
 
 mod expected;
 mod suspect;
@@ -36,7 +40,7 @@ const FENCE_COMMAND_AGAIN_MS: u64 = 90_000;
 /// Hosts that are watched at once; those that run something come first.
 const SUSPECTS_MAX: usize = 2048;
 
-/// What the leader is to do.
+/// An action for the leader to carry out.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
     Propose(CommandBody),

@@ -1,4 +1,4 @@
-//! One host that is not heard: who watches it, what they see, and what that comes to.
+//! One unresponsive host: its witnesses, their observations, and the resulting diagnosis.
 
 use crate::fleet::Fleet;
 use berth_model::availability::witness::{LeaseSeen, Sighting, Standing};

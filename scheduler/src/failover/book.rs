@@ -1,21 +1,22 @@
-//! The plans that stand, and which of them a change of room can alter.
+//! The cache of restart plans, with indexes that find the plans which a capacity change can affect.
 //!
-//! Two reverse indexes. `users`: per host, the steps that put a VM there. `passes`: per stretch of
-//! the ring, the steps that tried it in vain; a stretch is kept at the nodes of a segment tree, so
-//! that a step costs O(log n) entries however far it went, and the steps that passed over one host
-//! are those on the path from its leaf to the root.
+//! There are two reverse indexes. `users` lists, per host, the steps that place a VM there.
+//! `passes` lists, per range of the ring, the steps that skipped it. A range is stored at the nodes
+//! of a segment tree, so a step costs O(log n) entries however far it went. The steps that skipped
+//! one host are on the path from its leaf to the root.
 //!
-//! Promises: each step that a plan keeps is in both. Entries of `passes` whose step has come out
-//! differently since are recognised by their stamp, and swept when they outnumber the living; one
-//! that a stamp used up and begun again makes look alive costs a question, not an error.
-//! Does not: decide what a change means (see `changes`), nor know the cluster.
+//! Promises: every step of a cached plan is in both indexes. Stale entries of `passes` are
+//! recognised by their stamp and removed when they outnumber the live ones. A stale entry that
+//! looks live after the stamp has wrapped around costs an extra check, not an error.
+//!
+//! Does not: interpret a change (see `changes`) or depend on the cluster.
 
 use std::collections::BTreeSet;
 
 use super::plan::Step;
 use super::ring::{NOWHERE, Ring};
 
-/// The hosts whose loss a plan is for: one, or two ascending ring positions.
+/// The hosts whose loss a plan covers: one ring position, or two in ascending order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Lost([u32; 2]);
 
@@ -33,7 +34,7 @@ impl Lost {
     }
 }
 
-/// A step that stands.
+/// A step of a cached plan.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Kept {
     pub(super) step: Step,
@@ -43,7 +44,7 @@ pub(super) struct Kept {
     stamp: u32,
 }
 
-/// What a plan says differently about one VM: before, and now; nothing where it had no such VM.
+/// The old and new step of one VM in a plan. A side is empty if the plan did not contain the VM.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Change {
     pub(super) before: Option<Step>,
@@ -66,6 +67,7 @@ pub(super) fn changes(before: &[Step], now: &[Step]) -> Vec<Change> {
     changes
 }
 
+/// A cached restart plan.
 #[derive(Clone, Debug)]
 pub(super) struct Plan {
     pub(super) lost: Lost,
@@ -89,13 +91,14 @@ struct Passes {
     living: usize,
 }
 
-/// One step of one plan.
+/// Identifies one step of one plan.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Place {
     pub(super) plan: u32,
     pub(super) step: u32,
 }
 
+/// All cached plans and their reverse indexes.
 #[derive(Clone, Debug)]
 pub(super) struct Book {
     /// Plan `p` below the number of hosts is for the loss of position `p`; the others are pairs.

@@ -42,6 +42,7 @@ pub struct Vm {
     pub groups: Box<[u32]>,
 }
 
+/// A VM that is on a host.
 #[derive(Clone, Debug)]
 pub(super) struct Placed {
     pub(super) vm: Vm,
@@ -75,8 +76,9 @@ pub struct Cluster {
     groups: Vec<Option<Group>>,
 }
 
-/// Decides who restarts first; the smallest does. Field order is the policy: priority, then size
-/// (first fit wastes least when large ones go first), then hash and handle, so that it is total.
+/// The restart order: the smallest rank restarts first. The field order is the policy: priority,
+/// then size (first fit wastes least when large VMs go first), then hash and handle to make the
+/// order total.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Rank {
     priority: Reverse<i16>,

@@ -1,41 +1,47 @@
-//! The restart planner, and admission control that keeps its plans possible.
+//! The restart planner, and the admission control that keeps its plans feasible.
 //!
-//! [`Cluster::restart_plan`] says where the VMs of lost hosts go; high availability carries it out.
-//! [`Failover`] answers the question before it: would that plan still place everything, for the
-//! loss of any one host (or any two), if this VM ran here? The answer is exact, because it keeps
-//! the very plans and makes anew those that a change can alter. Cheaper, coarser policies stand
-//! beside it: [`Percentage`], [`SlotPolicy`] and [`Dedicated`]. All refuse with a [`Shortfall`].
+//! [`Cluster::restart_plan`] computes where the VMs of lost hosts go, and high availability carries
+//! the plan out. [`Failover`] checks a placement in advance: with this VM on this host, would the
+//! plan still place everything after the loss of any one host (or any two)? The result is exact,
+//! because it caches the plans themselves and recomputes those that a change can affect.
+//! [`Percentage`], [`SlotPolicy`] and [`Dedicated`] are cheaper, coarser policies. All of them
+//! refuse with a [`Shortfall`].
 //!
-//! Why it is cheap. The plan is first fit on a ring (`plan`, `ring`), and first fit is local: a
-//! VM's host depends only on the host itself and on those passed over before it. So a change on
-//! host `s` alters a plan only in these ways (`changes`):
-//! - a VM on `s` came or went: the plan for the loss of `s`, about 20 steps;
-//! - `s` has less room: plans that use `s`, and of these only those whose load there no longer
-//!   fits. A host that a plan does not use it passes over or never meets, with less room as before;
-//! - `s` has more room, or now receives: plans with a step that passed over `s`, and of these only
-//!   those whose step now fits there beside what the plan put there earlier;
-//! - a group has one member more in a bucket: plans that put a member into this bucket, if the
-//!   limit is now passed; one member less: plans with a member that passed over a host of the
-//!   bucket with room for it;
-//! - a class, a limit of a group, or whether a host counts: every plan that holds such a VM.
+//! The check is cheap because the plan is first fit on a ring (`plan`, `ring`), and first fit is
+//! local: a VM's target depends only on that host and on the hosts skipped before it. A change on
+//! host `s` therefore affects only these plans (`changes`):
 //!
-//! These are all: take the first step of a plan that comes out differently. The plan's own loads
-//! and counts are the same up to there. Either its old target refuses it now, and a target refuses
-//! for want of room, a full bucket, the class or for not receiving; or a host that refused it takes
-//! it now, and that host lies on its passed stretch. Each is in the list above. The tests hold
-//! every plan against one from scratch after random operations.
+//! - A VM on `s` was added or removed: the plan for the loss of `s`, about 20 steps.
+//! - `s` has less free capacity: plans that use `s` and whose load there does not fit any more.
+//!   Other plans skip `s` or never reach it, as before.
+//! - `s` has more free capacity, or starts accepting restarts: plans with a step that skipped `s`
+//!   and now fits there, next to the plan's earlier steps.
+//! - A group has one more member in a bucket: plans that put a member into this bucket, if the
+//!   limit is now exceeded. One member fewer: plans with a member that skipped a host of the bucket
+//!   that had capacity for it.
+//! - A class, a group limit, or whether a host counts has changed: every plan that contains such a
+//!   VM.
 //!
-//! Two losses (`pairs`). Losing two hosts is one loss of both, VMs merged into one order. Where
-//! neither plan uses the other host, shared targets have room for both loads, and no group can
-//! make them meet, the merged plan is exactly the union of the two single plans, and nothing is
-//! computed or kept. The remaining pairs are kept as plans of their own and follow the same rules.
+//! The list is complete. Take the first step of a plan that differs. The plan's own loads and
+//! counts are the same up to that step. Either the old target now refuses the VM (for lack of
+//! capacity, a full bucket, the class, or because it accepts no restarts), or a host in the skipped
+//! range now accepts it. Each case is listed above. The tests compare every plan with one computed
+//! from scratch after random operations.
 //!
-//! Promises: `would_hold` says yes exactly when every plan, made from scratch after the placement,
-//! places everything. Does not: decide whether the VM fits where it is to be placed, or name hosts;
-//! it speaks of slots and handles, numbers from 0 that the caller keeps dense.
+//! The loss of two hosts (`pairs`) is treated as one loss, with the VMs merged into one order. The
+//! merged plan is exactly the union of the two single plans if neither plan uses the other host,
+//! shared targets have capacity for both loads, and no group makes them conflict. Nothing is
+//! computed or stored for such a pair. The remaining pairs have their own cached plans and follow
+//! the same rules.
 //!
-//! Sources: the question is that of Ganeti's N+1 check, which asks for memory alone and from
-//! scratch, and of admission control in vSphere, which approximates it by slots or percentages.
+//! Promises: `would_hold` succeeds exactly when every plan, computed from scratch after the
+//! placement, places everything.
+//!
+//! Does not: check whether the VM fits on its own host, or know host names. It uses slots and
+//! handles: numbers from 0 that the caller keeps dense.
+//!
+//! Sources: the check is that of Ganeti's N+1 check, which covers only memory and starts from
+//! scratch, and of admission control in vSphere, which approximates it with slots or percentages.
 //! First fit decreasing: Johnson, "Near-optimal bin packing algorithms", 1973. Stabbing queries by
 //! canonical nodes: Bentley, "Solutions to Klee's rectangle problems", 1977.
 
@@ -80,7 +86,7 @@ pub enum Tolerance {
     Two,
 }
 
-/// A placement that has been tried and can be kept or undone.
+/// A trial placement that can be kept or undone.
 #[derive(Clone, Debug)]
 struct Trial {
     handle: Handle,
@@ -402,7 +408,7 @@ impl Failover {
     }
 }
 
-/// What the plans cost so far.
+/// The work spent on plans so far.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Effort {
     pub plans_made: u64,

@@ -17,7 +17,7 @@ use super::ring::{Entry, NOWHERE};
 use super::room::Room;
 use super::{Handle, Slot};
 
-/// What became of one VM in a plan.
+/// The result for one VM in a restart plan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Step {
     pub(super) vm: Handle,

@@ -14,14 +14,14 @@
 /// No position: a VM without a place, or the missing second host of a single loss.
 pub(super) const NOWHERE: u32 = u32::MAX;
 
-/// Where a VM enters the standby ring and the ring of the others.
+/// The positions at which a VM enters the standby ring and the main ring.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Entry {
     standby: u32,
     ordinary: u32,
 }
 
-/// Stretches `from..to` of positions, in the order in which they are tried.
+/// Ranges `from..to` of ring positions, in the order in which they are tried.
 pub(super) type Stretches = [(u32, u32); 4];
 
 #[derive(Clone, Debug)]

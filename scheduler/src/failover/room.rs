@@ -1,16 +1,18 @@
-//! Room of a host and demand of a VM, and a tree that finds the first host with enough of it.
+//! CPU and memory amounts, and a tree that finds the first host with enough free capacity.
 //!
-//! Promises: [`Rooms::first`] answers what a scan from left to right would answer. It costs
-//! O(log n) where hosts are short of one dimension only, and more where a subtree has the
-//! processor on one host and the memory on another, because then both maxima promise too much.
-//! Does not: know who may use a host; a caller that refuses an answer asks again one further.
+//! Promises: [`Rooms::first`] returns the same host as a scan from left to right. It costs O(log n)
+//! if hosts are short of only one dimension. It costs more if a subtree has its free CPU on one
+//! host and its free memory on another, because the two maxima then overestimate.
 //!
-//! Source: a segment tree of maxima; descending to the first leaf that fits is the way in which
-//! first fit runs in O(n log n) (Johnson, "Near-optimal bin packing algorithms", 1973).
+//! Does not: know which hosts a VM may use. A caller that rejects a result searches again from the
+//! next host.
+//!
+//! Source: a segment tree of maxima. Descending to the first leaf that fits makes first fit run in
+//! O(n log n) (Johnson, "Near-optimal bin packing algorithms", 1973).
 
 use std::fmt;
 
-/// An amount of processor and memory: what a host has free, or what a VM asks for.
+/// An amount of CPU and memory: the free capacity of a host, or the demand of a VM.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Room {
     /// Thousandths of a core.
@@ -62,7 +64,7 @@ impl fmt::Display for Room {
     }
 }
 
-/// The largest room of each subtree over a row of leaves.
+/// A segment tree that stores the largest free capacity of each subtree.
 #[derive(Clone, Debug)]
 pub(super) struct Rooms {
     /// Node 1 is the root, node `i` has the children `2i` and `2i + 1`, leaves start at `width`.

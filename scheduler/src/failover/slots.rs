@@ -41,7 +41,7 @@ pub struct SlotPolicy {
     used: u64,
 }
 
-/// The hosts in slots of one size.
+/// The number of slots of one size that the hosts have.
 #[derive(Clone, Debug, Default)]
 struct Cut {
     size: Room,

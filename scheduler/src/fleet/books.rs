@@ -1,11 +1,12 @@
-//! What hosts hold, in plain memory.
+//! The allocated resources of each host, in a flat table.
 //!
-//! Every placement changes these numbers, and every published fleet shares them until they change.
-//! So they lie apart from the hosts themselves, in rows without pointers: to copy a page of rows
-//! touches one run of memory, not the records of all hosts around.
+//! Every placement changes these numbers, and published fleets share them until they change. They
+//! are therefore stored apart from the host records, in rows without pointers. Copying a page of
+//! rows touches one block of memory instead of the records of all neighbouring hosts.
 //!
-//! Promises: a row stays where it is while its host is there. Does not: know what is placed; the
-//! ledger does.
+//! Promises: a row keeps its position while its host exists.
+//!
+//! Does not: know what is placed; `ledger` does.
 
 use berth_model::{Bytes, HostId, Resources};
 use imbl::Vector;
@@ -33,6 +34,7 @@ pub struct LoadChange {
     pub now: HostLoad,
 }
 
+/// The load of one host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Row {
     host: HostId,
@@ -43,6 +45,7 @@ struct Row {
     next: u32,
 }
 
+/// The loads of all hosts.
 #[derive(Clone, Debug)]
 pub(super) struct Books {
     rows: Vector<Row>,

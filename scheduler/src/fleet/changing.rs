@@ -1,5 +1,4 @@
-//! What clients change of container VMs that are there: whether their processes are halted, and what
-//! they are called.
+//! Client commands that change an existing container VM: pause, rename, signal, inspect and update.
 
 use super::happenings::SIGKILL;
 use super::names::check_name;

@@ -1,7 +1,7 @@
-//! What clients ask of container VMs: create, start, stop, remove.
+//! Client commands for container VMs: create, start, stop and remove.
 //!
-//! These record intent only. Where a container VM goes comes in later as `Place`, what became of
-//! it as `Observe`. A command of one endpoint never sees another's container VM.
+//! They record only intent. The placement arrives later as `Place`, and the result as `Observe`. A
+//! command of one endpoint never sees another endpoint's container VMs.
 
 use super::bootstrap::id_taken;
 use super::names::check_name;

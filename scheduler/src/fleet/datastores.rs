@@ -25,7 +25,7 @@ use std::sync::Arc;
 /// Hosts that an alarm names of each trouble.
 const NAMED_MAX: usize = 4;
 
-/// What connected hosts find wrong, by the name of the datastore; the hosts by theirs.
+/// The problems that connected hosts report, by datastore name, with the names of the hosts.
 pub type DatastoreTroubles<'a> = BTreeMap<&'a str, BTreeMap<DatastoreTrouble, BTreeSet<&'a str>>>;
 
 impl Fleet {

@@ -1,8 +1,8 @@
-//! What happened lately, in the order of the log.
+//! The recent events, in log order.
 //!
-//! Promises: bounded; when there are more than [`EVENTS_MAX`], the oldest go, and who asks for
-//! those is told so instead of getting a list with a hole. Part of snapshots: a replica that starts
-//! from one serves watches without a gap.
+//! Promises: the oldest events are dropped beyond [`EVENTS_MAX`], and a request for dropped events
+//! fails instead of returning a gap. Events are part of snapshots, so a replica that starts from
+//! one serves watches without a gap.
 
 use super::hash::{self, Sum};
 use super::{At, Fleet};

@@ -1,8 +1,11 @@
-//! The cell's feature level: what may go into the log while replicas of several releases read it.
+//! The cell's feature level, which limits the commands in the log while replicas run different
+//! releases.
 //!
-//! Promises: a command of a higher level than every replica has said to read is refused, before it is in
-//! the log, and never meets an older build; the level only rises. Does not: know who is a replica; the leader, which
-//! proposes to raise it, names them all.
+//! Promises: a command above the level that every replica supports is rejected before it enters the
+//! log, so an older build never sees it. The level never decreases.
+//!
+//! Does not: know the group's membership. The leader lists all replicas when it proposes a higher
+//! level.
 
 use super::format::FormatError;
 use super::{At, Fleet};

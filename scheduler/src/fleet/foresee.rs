@@ -1,8 +1,9 @@
-//! A fleet as somebody foresees it: with sums as if decisions that are on their way had been
-//! applied, without what is to give way, or with one host more.
+//! Projections of a fleet: with pending decisions counted in its sums, without preemption victims,
+//! or with one more host.
 //!
-//! Promises: all else is as in the fleet that it was made from. Does not: stand beside the log; it
-//! is made to be asked, never to be applied to.
+//! Promises: everything else equals the original fleet.
+//!
+//! Does not: follow the log. A projection is only queried, and commands are never applied to it.
 
 use super::rules::{Group, GroupKey};
 use super::{At, Fleet, HostLoad};
@@ -14,7 +15,7 @@ use berth_model::{
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// What one host would hold.
+/// The projected load of one host.
 pub(crate) struct HostBooks {
     pub id: HostId,
     pub load: HostLoad,

@@ -1,8 +1,10 @@
-//! What the owner of an endpoint is told: `docker events`, also of the near past.
+//! The log behind `docker events`, including recent history.
 //!
-//! Promises: gapless and in the order of the log, however fast things come and go; bounded: beyond
-//! [`HAPPENINGS_MAX`], or [`TEXT_MAX`] of what clients wrote, the oldest go. Part of snapshots, as `events` are. Does not: keep what belongs to
-//! no endpoint; nobody asks for that.
+//! Promises: the log has no gaps and follows the order of the Raft log, however quickly objects
+//! change. The oldest events are dropped beyond [`HAPPENINGS_MAX`] events or [`TEXT_MAX`] bytes of
+//! client-supplied text. It is part of snapshots, like `events`.
+//!
+//! Does not: store events of objects that belong to no endpoint.
 
 use super::events::Compacted;
 use super::hash::{self, Sum};
@@ -20,6 +22,7 @@ pub(super) const HAPPENINGS_MAX: usize = 8192;
 const TEXT_MAX: usize = 16 << 20;
 pub(super) const SIGKILL: u8 = 9;
 
+/// The recent Docker events of all endpoints.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct HappeningLog {
     /// Ascending by index. Shared, since a copy of the fleet copies whole stretches of it.

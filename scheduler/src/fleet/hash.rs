@@ -18,7 +18,7 @@ use berth_wire::codec;
 use serde::Serialize;
 use std::sync::Arc;
 
-/// The sum over all objects.
+/// The sum of the hashes of all objects.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Sum(u64);
 
@@ -36,7 +36,7 @@ impl Sum {
     }
 }
 
-/// Kinds keep objects of equal encoding apart.
+/// Distinguishes objects of different kinds that have the same encoding.
 #[derive(Clone, Copy)]
 enum Kind {
     Cluster = 1,

@@ -1,8 +1,10 @@
-//! What is found again from the objects at any time, kept so that nobody has to look for it: who
-//! is where, who waits, whose time ends next, sums by endpoint and cluster.
+//! Derived indexes: container VMs by location, the waiting queue, the next expiries, and sums by
+//! endpoint and cluster.
 //!
-//! Promises: equal to what [`Fleet::rebuild`] makes from the objects (checked by `invariants`);
-//! never stored. Does not: decide; the ledger calls it with every object that comes and goes.
+//! Promises: they equal the result of [`Fleet::rebuild`] (checked by `invariants`) and are never
+//! stored.
+//!
+//! Does not: make decisions. `ledger` calls it for every object that is added or removed.
 
 use super::books::Books;
 use super::events::state_code;
@@ -22,7 +24,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 
-/// The order in which container VMs are placed: the most important first, then the oldest.
+/// The order in which container VMs are placed: highest priority first, then oldest.
 pub(super) type Turn = (i32, u64, ContainerId);
 
 #[derive(Clone, Debug, Default, PartialEq)]

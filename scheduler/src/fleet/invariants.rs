@@ -192,7 +192,7 @@ impl Fleet {
     }
 }
 
-/// What is held on one host.
+/// The recomputed allocations of one host.
 #[derive(Debug, Default, PartialEq)]
 struct Sum {
     load: HostLoad,

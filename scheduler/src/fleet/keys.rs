@@ -30,6 +30,7 @@ const FLEETING_MS: u64 = FLEETING.as_millis() as u64;
 
 pub(super) type Fingerprint = [u8; 32];
 
+/// The stored result of a command with an idempotency key.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(super) struct Kept {
     pub fingerprint: Fingerprint,
@@ -38,6 +39,7 @@ pub(super) struct Kept {
     pub used_at: Timestamp,
 }
 
+/// The idempotency keys that the cell remembers.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Keys {
     kept: OrdMap<IdempotencyKey, Kept>,

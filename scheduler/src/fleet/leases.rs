@@ -1,19 +1,19 @@
-//! Who holds which address and which MAC on a network, and who only wishes for it.
+//! IPAM: which container VM holds, or only requests, each address and MAC on a network.
 //!
 //! ```text
-//!  an address that was drawn   create ─► held, also while it is down ── rm ─► free
-//!  a named address, each MAC   create ─► wished for ── start ─► held ── exit ─► wished for
+//!  an allocated address        create ─► held, also while it is down ── rm ─► free
+//!  a static address, any MAC   create ─► requested ─── start ─► held ── exit ─► requested
 //! ```
 //!
-//! Several may wish for the same, and the first to start wins, as with ports: Compose makes a
-//! container's successor before it removes the container, and the program of old starts it before
-//! that, too. Specs and states say all of it, so nothing here is stored.
+//! Several container VMs may request the same address, and the first to start gets it, as with
+//! ports. Compose creates a container's replacement before it removes the container, and the old
+//! Compose even starts it first. Everything is derived from specs and states, so nothing here is
+//! stored. On a network that keeps all addresses, every address is held like an allocated one.
 //!
-//! On a network that keeps all addresses nobody wishes: all is held as what was drawn is.
+//! Promises: no address is held twice on one network (checked by `invariants`), and a requested
+//! address is never allocated. Allocation picks the lowest free address, so that replicas agree.
 //!
-//! Promises: nothing is held twice on one network (checked by `invariants`), and nothing is drawn
-//! that somebody wishes for. The least free address is drawn, so that replicas agree. Does not:
-//! tell switches; they hear only of those that run, see `neighbours`.
+//! Does not: notify switches. They learn only about running container VMs; see `neighbours`.
 
 use super::Fleet;
 use super::happenings::is_told_gone;
@@ -28,6 +28,7 @@ use std::sync::Arc;
 const FIRST: ContainerId = ContainerId::from_bytes([0; 32]);
 const LAST: ContainerId = ContainerId::from_bytes([u8::MAX; 32]);
 
+/// An IP address or a MAC address on a network.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Lease {
     Address(Ipv4Addr),

@@ -1,8 +1,11 @@
-//! The one door through which container VMs and reservations enter, change and leave, and the books
-//! that are kept beside it: what hosts, datastores and endpoints are charged, what rules count.
+//! Resource accounting. Every addition, change and removal of a container VM or reservation goes
+//! through this module, which updates the allocations of hosts, datastores and endpoints and the
+//! rule counts.
 //!
-//! Promises: after each call every sum equals its parts and every index its objects (checked by
-//! `invariants` in the tests). Does not: judge a change; callers did.
+//! Promises: after each call, every sum equals its parts and every index matches its objects
+//! (`invariants` checks this in tests).
+//!
+//! Does not: validate a change; callers do.
 
 use super::admit::numa_share;
 use super::events::state_code;
@@ -21,7 +24,7 @@ use berth_model::{
 };
 use std::sync::Arc;
 
-/// What is held on one host.
+/// The resources that are allocated on one host.
 #[derive(Clone, Copy)]
 struct Hold<'a> {
     host: HostId,

@@ -1,16 +1,17 @@
-//! The replicated state: everything that the cell knows, and the one function that changes it.
+//! The replicated state of a cell, and the one function that changes it.
 //!
-//! Promises: [`Fleet::apply`] is total and deterministic; it reads no clock, draws no number and
-//! does no IO. A rejection changes nothing but the index, the time, and what that time lets
-//! expire. Sums (what hosts and datastores are charged) equal their parts after every command;
-//! `check_invariants` says so in the tests. A clone is a copy of a few pointers.
+//! Promises: [`Fleet::apply`] is total and deterministic. It reads no clock, uses no randomness and
+//! does no IO. A rejection changes only the index, the time, and objects that expire with that
+//! time. The allocations of hosts and datastores equal the sum of their parts after every command
+//! (`check_invariants` verifies this in tests). A clone copies only a few pointers.
 //!
-//! Does not: choose. Where something is to go is decided by `placement` and comes in as a `Place`
-//! command; here it is checked again. But `removal` picks any host that reaches the datastore to
-//! discard what is left, and `availability` the order of restarts and the place of a replaced delta.
+//! Does not: choose placements. `placement` chooses them, they arrive as `Place` commands, and
+//! apply validates them again. There are two exceptions: `removal` picks any host that can reach
+//! the datastore to delete remaining files, and `availability` picks the restart order and the
+//! datastore of a replaced delta disk.
 //!
-//! One file a kind of object; whatever changes a container VM goes through `ledger`, which keeps
-//! sums and indexes.
+//! Each kind of object has its own file. Every change of a container VM goes through `ledger`,
+//! which maintains the sums and indexes.
 
 pub mod admit;
 mod availability;
@@ -157,7 +158,7 @@ pub struct Fleet {
     hash: hash::Sum,
 }
 
-/// Where in the log a command stands, and for whom it speaks.
+/// The log position of a command, and the endpoint on whose behalf it runs.
 #[derive(Clone, Copy, Debug)]
 struct At {
     index: u64,

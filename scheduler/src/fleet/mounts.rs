@@ -1,12 +1,14 @@
-//! Which container VM has which volumes, and what its starts do to them.
+//! Volume attachments, and the effect of starts on volumes.
 //!
-//! A container VM holds its volumes while it waits for a host, starts, runs, or is being removed and may
-//! still run. That is told by its state; there is no record of it beside that.
+//! A container VM has its volumes attached while it waits for a host, starts, runs, or is being
+//! removed and may still run. This is derived from its state and not stored separately.
 //!
-//! Promises: whoever would become a holder is refused while another holds a disk that either of them writes,
-//! so that the first to start wins, before anything is placed. Each start that writes a disk has a higher
-//! epoch there than all before it. Does not: part two holders that a restored cell remembers; the lock on the
-//! disk does, and the epoch that lies beside it.
+//! Promises: an attachment is refused while another container VM has the same disk attached and
+//! either of them writes it. The first to start wins, before any placement. Each start that writes
+//! a disk has a higher volume epoch than all earlier ones.
+//!
+//! Does not: separate two attachments that a restored cell remembers. The disk's lock and the epoch
+//! stored next to it do that.
 
 use super::admit::invalid;
 use super::names::check_name;

@@ -17,6 +17,7 @@ const NAME_MAX: usize = 255;
 /// Image references are longer: registry, path, tag.
 const REFERENCE_MAX: usize = 512;
 
+/// The index from names to objects.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Names {
     pub clusters: OrdMap<String, ClusterId>,

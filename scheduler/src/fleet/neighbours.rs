@@ -1,7 +1,9 @@
-//! Where container VMs are on their networks, for the directories of hosts.
+//! The locations of container VMs on their networks, for the hosts' directories.
 //!
-//! Promises: who runs or is about to is found by its address, and its ports lead there; nobody else
-//! is. Does not: tell hosts; `directory` does.
+//! Promises: exactly the running and starting container VMs can be found by address, and their
+//! ports forward to them.
+//!
+//! Does not: notify hosts; `directory` does.
 
 use super::Fleet;
 use berth_model::network::Neighbour;

@@ -38,8 +38,8 @@ const RESERVED_MAX: usize = 256;
 /// Text of one: each host that has a container VM there is told.
 const TEXT_MAX: usize = 16 << 10;
 
-/// What directories are made of. The maps share what did not change, so that keeping and comparing them costs
-/// next to nothing.
+/// The data from which directories are built. The maps share unchanged parts, so keeping and
+/// comparing them is cheap.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Whereabouts {
     pub networks: OrdMap<NetworkId, Arc<Network>>,

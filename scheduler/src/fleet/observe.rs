@@ -1,7 +1,7 @@
-//! What nodes saw, made true in the fleet.
+//! Applies node reports to the fleet.
 //!
-//! Promises: each fact is harmless twice and harmless late: one of another epoch or another host
-//! than the container VM's own changes nothing.
+//! Promises: duplicate and late facts are harmless. A fact whose epoch or host differs from the
+//! container VM's changes nothing.
 
 use super::restarts::{self, PAUSE_UNASKED_MS};
 use super::{At, Fleet};

@@ -1,14 +1,16 @@
-//! Container networks: those of the building, on which container VMs have addresses of their own.
+//! Container networks: external networks on which container VMs have their own addresses.
 //!
 //! ```text
 //!  CreateContainer ─┬► drawn from the network's range ───────────┬► held, see `leases`
 //!                   └► a MAC alone ─ start ─ a server ─ NicLeased ┘
 //! ```
 //!
-//! Promises: two such networks on one uplink give no address twice, unless a restore found some
-//! that do. Who is on one runs where its uplink is reached. A published port is one of the
-//! container VM's own address there, if that is its way out, and then none of hosts. Does not: ask
-//! servers; switches do.
+//! Promises: two such networks on one uplink never assign the same address, unless a restore found
+//! networks that do. A container VM on one runs only on a host that has the uplink. If the network
+//! is the container VM's default route, its published ports are on its own address and not on the
+//! hosts.
+//!
+//! Does not: contact DHCP servers; switches do.
 
 use super::admit::invalid;
 use super::leases::Lease;

@@ -18,7 +18,7 @@ use berth_wire::planted::{self, Bug};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-/// Where one is to run.
+/// The host, epoch and NUMA nodes of a start.
 struct Run {
     host: HostId,
     epoch: Epoch,

@@ -27,7 +27,7 @@ use std::sync::Arc;
 /// Linux's own for connections that name no port.
 const ANY: (u16, u16) = (32_768, 60_999);
 
-/// What leads to a container VM.
+/// The container VM that a published port forwards to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Published {
     pub container: ContainerId,
@@ -35,7 +35,7 @@ pub(crate) struct Published {
     pub at: Option<(ClusterId, PortTarget)>,
 }
 
-/// Why a port is not free.
+/// The owner of a port that is not free.
 #[derive(Clone, Copy)]
 enum Holder {
     Container(ContainerId),

@@ -1,12 +1,15 @@
-//! Who placed last in each cluster that keeps room for restarts.
+//! Detects concurrent placements in clusters that reserve failover capacity.
 //!
-//! Whether everything would find a place after a loss depends on the whole cluster, too much to
-//! compute at apply; planners do it when they decide. Each counts what it decided itself and what
-//! the fleet shows. So two that decide at once could each keep the promise and break it together:
-//! the second to arrive is refused as overtaken, and decides again on what it sees by then.
+//! Whether all VMs could restart after a host loss depends on the whole cluster. That is too
+//! expensive for apply, so planners check it when they decide. Each planner counts its own
+//! decisions and the fleet that it sees. Two concurrent decisions could therefore each pass the
+//! check and violate it together. The second to arrive is rejected as overtaken and is decided
+//! again on a newer fleet.
 //!
-//! Promises: in such a cluster nothing is taken that was decided without knowing of all that other
-//! planners had placed there. Does not: look at clusters that keep nothing, nor at what leaves.
+//! Promises: in such a cluster, a placement is accepted only if its planner had seen all placements
+//! of other planners there.
+//!
+//! Does not: check clusters without failover capacity, or removals.
 
 use super::{Fleet, hash};
 use berth_model::command::Planned;

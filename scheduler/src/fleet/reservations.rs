@@ -22,7 +22,7 @@ use berth_model::{
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-/// One shape of a `Reserve`, worked out once for all items that share it.
+/// One shape of a `Reserve`, evaluated once for all items that share it.
 struct Shape {
     wish: Arc<PlacementWish>,
     checked: Result<(), Rejection>,

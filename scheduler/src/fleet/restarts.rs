@@ -28,7 +28,7 @@ const NOT_STARTED: i32 = 128;
 /// More than any label allows relocations.
 const FAILED_HOSTS_MAX: usize = 101;
 
-/// How a run ended, as far as its restart policy cares.
+/// The facts about the end of a run that its restart policy needs.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct End {
     pub code: i32,

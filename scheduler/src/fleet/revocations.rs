@@ -1,11 +1,12 @@
-//! Certificates that count no longer, though their time is not over.
+//! Certificates that were revoked before their expiry.
 //!
-//! Promises: from the command that revokes a holder's certificates on, no command of one who shows
-//! one of them is applied; an entry is forgotten once none of them could be valid any more; there are
-//! at most [`REVOCATIONS_MAX`]. Who had certificates of an endpoint that is gone is nobody to the next of
-//! its name, unless a thousand were revoked since. No replica of the group is cut off: one that shows such
-//! a certificate needs another first. Does not: see certificates. Each listener holds what it is shown
-//! against this.
+//! Promises: from the revoking command on, no command authenticated with a revoked certificate is
+//! applied. An entry is dropped once all its certificates have expired, and there are at most
+//! [`REVOCATIONS_MAX`]. Certificates of a removed endpoint are not valid for a new endpoint of the
+//! same name, unless a thousand revocations have happened since. No replica is disconnected: a
+//! replica that uses such a certificate needs a new one first.
+//!
+//! Does not: see certificates. Each listener checks the presented certificate against this list.
 
 use super::hash;
 use super::{At, Fleet};
@@ -23,7 +24,8 @@ const ENDPOINT: &str = "endpoint";
 /// with a feature level only.
 pub(super) const ENDPOINT_CERTIFIED_MS: u64 = 826 * 24 * 60 * 60 * 1000;
 
-/// Looked at much more often than changed, so it is shared whole.
+/// The cell's revocations. They are read far more often than changed, so the list is shared as a
+/// whole.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Revoked {
     held: Arc<Revocations>,

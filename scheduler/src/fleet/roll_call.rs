@@ -1,4 +1,5 @@
-//! The roll call after a restore: what a backup remembers is older than what runs.
+//! The roll call: after a restore, the fleet is older than the VMs that run, so it resyncs with
+//! every host.
 //!
 //! ```text
 //!  begin_anew ─► every host is awaited ── RollAnswered, GiveUpHost ─► none is ─► all goes on
@@ -7,12 +8,14 @@
 //!                    └ nothing is made, started, stopped, removed or placed
 //! ```
 //!
-//! Promises: a run that a node found is never ended because the cell forgot it: it is taken back
-//! with its owner, or as an orphan of the system's endpoint if its own is gone too. Epochs go on
-//! above all that earlier incarnations can have given. What a host that was given up finds later
-//! is taken back in the same way, and so are volumes and networks of such runs. A host that claims a run
-//! which was never ordered gets nothing.
-//! Does not: bring back what did not run; its directories stay on their datastores.
+//! Promises: a run that a node reports is never ended because the cell forgot it. It is adopted
+//! under its owner, or as an orphan of the system endpoint if its endpoint is gone too. Epochs
+//! continue above any that earlier incarnations could have assigned. Runs that a given-up host
+//! reports later are adopted in the same way, as are their volumes and networks. A host's claim to
+//! a run that was never ordered is ignored.
+//!
+//! Does not: restore container VMs that were not running. Their directories stay on their
+//! datastores.
 
 use super::indexes::assigned_host;
 use super::mounts::without_volumes;

@@ -1,7 +1,8 @@
-//! What replicas say of themselves: which commands their build reads, and where nodes reach them.
+//! Replica info: the commands that each replica's build can decode, and its address for nodes.
 //!
-//! Promises: whoever spoke is known until the leader says that it left. Does not: know who is in the
-//! group; the leader does, and tells.
+//! Promises: an entry stays until the leader reports that the replica has left.
+//!
+//! Does not: know the group's membership; the leader does.
 
 use super::{At, Fleet};
 use berth_model::change::{Answer, Change};
@@ -11,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+/// The info that one replica has published.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Speaker {
     /// The highest feature level that it reads.

@@ -1,5 +1,5 @@
-//! A small cell for tests: applies commands under rising indexes and checks every invariant after
-//! each.
+//! A small cell for tests. It applies commands at increasing indexes and checks every invariant
+//! after each.
 
 mod availability;
 mod migrations;

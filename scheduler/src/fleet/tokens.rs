@@ -1,8 +1,9 @@
-//! Tokens: made, found by what their holder shows, spent, revoked, and gone once their time is
-//! over.
+//! Tokens: creation, lookup, use, revocation and expiry.
 //!
-//! Promises: from the command that revokes a token on, no command of its holder is applied; names
-//! are unique in the cell; there are at most [`TOKENS_MAX`]. Does not: see a secret.
+//! Promises: from the revoking command on, no command authenticated with the token is applied.
+//! Names are unique in the cell, and there are at most [`TOKENS_MAX`] tokens.
+//!
+//! Does not: see a token's secret.
 
 use super::hash::{self, Sum};
 use super::names::{check_name, taken};

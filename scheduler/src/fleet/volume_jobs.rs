@@ -1,13 +1,14 @@
-//! Jobs of volumes: what takes time, one at a time, and what follows it.
+//! Volume jobs: long operations on a volume, one at a time, and their follow-up steps.
 //!
 //! ```text
 //!  StartVolumeJob ─► Going ──────────── Done, Failed ─► ended, kept for people
 //!                      └─► Cancelled ──┘      └─ of a move ─► Clear of what is left over ─► as the move ended
 //! ```
 //!
-//! Promises: whoever does a job may die at any point, and it is done again from here; a disk is charged
-//! wherever files of it may lie. Does not: have anything done, which the leader's replica does; nor look at
-//! a disk: which snapshots it has, nodes tell.
+//! Promises: a worker may die at any point, and the job is repeated from the state stored here. A
+//! disk is allocated on every datastore that may hold its files.
+//!
+//! Does not: run jobs (the leader does), or inspect disks (nodes report their snapshots).
 
 use super::admit::invalid;
 use super::names::{check_name, taken};
@@ -142,8 +143,8 @@ impl Fleet {
 impl Fleet {
     fn check_work(&self, volume: &Volume, work: &VolumeWork) -> Result<(), Rejection> {
         let Some(place) = volume.datastore() else {
-            let rule = "must be a disk volume; use the NFS server for snapshots and copies of an NFS \
-                 volume";
+            let rule = "must be a disk volume; use the NFS server for snapshots and copies of an \
+                        NFS volume";
             return Err(invalid("volume", &volume.name, rule));
         };
         match work {
@@ -412,8 +413,8 @@ fn check_backup(store: &str, backup: &str) -> Result<(), Rejection> {
     if is_name(store) && parts.is_some_and(|(volume, name)| is_name(volume) && is_name(name)) {
         return Ok(());
     }
-    let rule = "must be `volume/name` in a backup store; each part may contain letters, digits, `_`, `.` \
-         and `-`";
+    let rule = "must be `volume/name` in a backup store; each part may contain letters, digits, \
+                `_`, `.` and `-`";
     Err(invalid("backup", &format!("{store}: {backup}"), rule))
 }
 

@@ -1,6 +1,7 @@
-//! Schedules: which volumes of an endpoint have snapshots or backups made of them again and again.
+//! Schedules for recurring snapshots and backups of an endpoint's volumes.
 //!
-//! Does not: say what is due, or start it; the leader's replica does, with the same jobs that people start.
+//! Does not: decide when a job is due, or start it. The leader does, with the same jobs that users
+//! start.
 
 use super::admit::invalid;
 use super::rules::check_selector;

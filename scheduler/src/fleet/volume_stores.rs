@@ -1,4 +1,4 @@
-//! The stores that endpoints have for volumes: under which label new ones go where.
+//! An endpoint's volume stores, which map a label to the location of new volumes.
 
 use super::admit::invalid;
 use super::volumes::{check_part, check_size};

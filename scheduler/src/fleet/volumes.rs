@@ -271,8 +271,8 @@ impl Fleet {
         };
         let store = self.volume_store(endpoint, &new.store);
         if !store.is_some_and(|store| store.place.holds(&new.place, class)) {
-            let rule = "must be the label of one of the endpoint's volume stores, and that store must \
-                 include the volume's location";
+            let rule = "must be the label of one of the endpoint's volume stores, and that store \
+                        must include the volume's location";
             return Err(invalid("volume store", &new.store, rule));
         }
         if let Some(found) = new.epoch.filter(|found| *found > EPOCH_MAX) {

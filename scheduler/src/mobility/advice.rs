@@ -1,6 +1,7 @@
-//! Answers for operators: where one would go, what holds a host, what is worth moving. Nothing changes.
+//! Read-only queries for operators: possible targets of a container VM, obstacles to a drain, and
+//! recommended moves.
 //!
-//! Promises: each is given by the code that plans, on any replica's fleet.
+//! Promises: each result comes from the planner's own code, on any replica's fleet.
 
 use super::party::{Licence, Party, manner_of};
 use super::record::Record;

@@ -1,7 +1,9 @@
-//! Container VMs that rules keep in one fault domain, and that leave it together: the last resort of a drain.
+//! Rack moves, the last resort of a drain: container VMs that rules keep in one fault domain leave
+//! it together.
 //!
-//! Promises: each goes to the emptiest host of the other domain that takes it. Does not: search further; a domain
-//! that would hold them in another order only is passed over.
+//! Promises: each one goes to the emptiest host of the other domain that admits it.
+//!
+//! Does not: backtrack. A domain that could hold them only in another order is skipped.
 
 use super::party::{Licence, Target, manner_of};
 use crate::fleet::{Fleet, Traveller};

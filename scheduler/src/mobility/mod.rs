@@ -1,4 +1,4 @@
-//! What moves where, and when: the leader's planner of migrations.
+//! The leader's migration planner: decides which container VMs move, where and when.
 //!
 //! ```text
 //!  fleet, usage, time ─► Mover::plan ─► 1 hosts that are drained ───────────────┐
@@ -7,11 +7,13 @@
 //!                                       4 balancing or packing ─────────────────┘
 //! ```
 //!
-//! Promises: a fleet that has not changed takes every proposal, in their order. Each choice is made on the fleet as it
-//! will be when all that is under way has arrived. Only the first goes on in a cluster that is disarmed or braked.
-//! None of the others undoes another's work: each keeps required rules, and the last two make nothing worse that
-//! preferred rules ask for. One call does a bounded amount of work, and next to none where nothing is to do; all
-//! that is kept between calls can be lost. Does not: read a clock, nor have disks copied but for a drain.
+//! Promises: an unchanged fleet accepts every proposal, in order. Each choice is made on the fleet
+//! as it will be after all migrations in progress. Only step 1 runs in a cluster that is disarmed
+//! or whose brake is engaged. The other steps do not undo each other: each respects required rules,
+//! and the last two do not worsen preferred rules. One call does a bounded amount of work, and
+//! almost none if there is nothing to do. All state between calls can be lost.
+//!
+//! Does not: read a clock, or copy disks except for a drain.
 
 mod advice;
 mod balancer;

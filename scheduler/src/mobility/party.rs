@@ -1,7 +1,9 @@
-//! Container VMs that move as one, mostly one alone, and the hosts that would take them.
+//! Move groups: container VMs that migrate together (usually just one), and their possible targets.
 //!
-//! Promises: a host that is refused here is refused by apply, or by a label. Does not: promise the reverse; members
-//! are asked one by one, and the fleet has the last word on them together.
+//! Promises: a host that is refused here would also be refused by apply, or is excluded by a label.
+//!
+//! Does not: guarantee the reverse. Members are checked one by one, and apply validates them
+//! together.
 
 use crate::fleet::admit::Load;
 use crate::fleet::rules::{Matched, cost, host_breaks};
@@ -13,7 +15,7 @@ use berth_model::{
     ContainerId, ContainerVm, Explanation, Host, HostId, Refusal, Rejection, Resources, RuleKind,
 };
 
-/// On whose word they move.
+/// The authority on which a group moves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Licence {
     /// An operator named one of them.
@@ -24,6 +26,7 @@ pub(super) enum Licence {
     Unasked,
 }
 
+/// Container VMs that migrate together.
 #[derive(Debug)]
 pub(super) struct Party {
     /// The one that it was made for comes first.
@@ -33,6 +36,7 @@ pub(super) struct Party {
     lifted: Fleet,
 }
 
+/// One container VM of a move group.
 #[derive(Debug)]
 struct Member {
     traveller: Traveller,
@@ -49,7 +53,7 @@ pub(super) struct Penalty {
     pub hosts: u64,
 }
 
-/// A host that takes them, and how.
+/// A host that admits the group, and the moves to it.
 #[derive(Debug)]
 pub(super) struct Target {
     pub host: HostId,
@@ -62,7 +66,7 @@ pub(super) struct Target {
     score: u64,
 }
 
-/// Why one host will not do.
+/// The reason why one host is not a valid target.
 enum Miss {
     Refused(Refusal),
     /// The member at this position cannot go there.

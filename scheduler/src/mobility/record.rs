@@ -1,6 +1,8 @@
-//! What earlier migrations say about the next: who failed, and who was moved in the last hour.
+//! Migration history for the planner: which migrations failed, and which container VMs moved in the
+//! last hour.
 //!
-//! Promises: made of the fleet's history alone, so a new leader knows as much as that still holds.
+//! Promises: it is derived only from the fleet's history, so a new leader knows everything that the
+//! fleet still records.
 
 use super::later;
 use crate::fleet::Fleet;
@@ -15,6 +17,7 @@ const DOUBLINGS_MAX: u32 = 6;
 /// How often what is older than an hour is dropped.
 const PRUNING_MS: u64 = 60_000;
 
+/// Recent moves and failures, by container VM.
 #[derive(Debug, Default)]
 pub(super) struct Record {
     /// How many had ended when it last looked.

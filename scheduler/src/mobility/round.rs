@@ -1,8 +1,9 @@
-//! One pass of planning: the duties, each for one container VM, and the copies of the fleet that count what was
-//! decided before.
+//! One planning pass: the required moves, each for one container VM, and the fleet copies that
+//! include earlier decisions.
 //!
-//! Promises: a proposal is made only if it is admitted both now, with room held on both ends and within limits,
-//! and once everything has arrived. One that must wait for the first takes no worse host meanwhile.
+//! Promises: a move is proposed only if it is admitted both now (with capacity held on both hosts
+//! and within the limits) and after all migrations have finished. A move that must wait for the
+//! first condition does not take a worse host instead.
 
 use super::party::{Licence, Party, Target, host_penalty};
 use super::record::Record;
@@ -22,14 +23,14 @@ const SETTLED_MS: u64 = 10_000;
 /// Hosts about which the fleet is asked in one search, once they have passed the screen.
 const TRIES_MAX: usize = 32;
 
-/// Moves that begin together.
+/// Moves that start together.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Proposal {
     pub moves: Vec<Move>,
     pub reason: Reason,
 }
 
-/// What came of a duty.
+/// The result of trying to plan one required move.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Tried {
     Begun,

@@ -1,8 +1,10 @@
-//! One cluster as the planners of `balancing` and `packing` see it, and their plans as moves of the fleet.
+//! Converts one cluster into the input of `balancing` and `packing`, and their plans into moves of
+//! the fleet.
 //!
-//! Promises: companions are one row. No step of a scheme breaks a required rule, or makes worse what preferred
-//! ones ask for, or takes a container VM beyond its budget or back to a host that it left within the hour. By use,
-//! averages are balanced, and a scheme must also help with what was measured last.
+//! Promises: container VMs that must move together form one row. No step violates a required rule
+//! or worsens a preferred one. No step exceeds a container VM's move budget or returns it to a host
+//! that it left within the hour. Balancing by usage works on averages, and a plan must also improve
+//! the latest measurements.
 
 use super::party::{Licence, Party, Penalty, manner_of};
 use super::round::Round;
@@ -34,7 +36,7 @@ const THRESHOLDS: [(u32, u32, Permille); 5] = [
 const IDLE: [Permille; 5] =
     [Permille(500), Permille(400), Permille(350), Permille(200), Permille(0)];
 
-/// What counts as a container VM's load.
+/// The quantity that counts as a container VM's load.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Scale<'a> {
     Charges,
@@ -43,7 +45,7 @@ pub(super) enum Scale<'a> {
     Latest(&'a Usage),
 }
 
-/// One container VM, with its companions, from one host to another.
+/// One move of a container VM, with its move group, from one host to another.
 #[derive(Clone, Debug)]
 pub(super) struct Step {
     pub container: ContainerId,
@@ -52,16 +54,17 @@ pub(super) struct Step {
     pub reason: Reason,
 }
 
-/// Steps in an order in which they fit, and the hosts that are empty after them.
+/// Steps in an order in which they fit, and the hosts that are empty afterwards.
 #[derive(Debug, Default)]
 pub(super) struct Scheme {
     pub steps: Vec<Step>,
     pub emptied: Vec<HostId>,
 }
 
-/// With what preferred rules say against where it is.
+/// A move group with the penalty of preferred rules at its current host.
 type Judged = (Party, Penalty);
 
+/// One cluster as the solvers' input.
 struct Rows<'a> {
     round: &'a Round<'a>,
     hosts: Vec<&'a Host>,

@@ -1,7 +1,8 @@
-//! Who stands against a required rule, or on a host that its rules do not prefer.
+//! Finds container VMs that violate a required rule or are on a host that their rules do not
+//! prefer.
 //!
-//! Promises: each is found by a sweep that begins within seconds of any change of the fleet, and that looks at a
-//! bounded number with each call. None begins in a fleet that has not changed, or has no rules.
+//! Promises: a scan starts within seconds of any change of the fleet and checks a bounded number of
+//! container VMs per call. No scan starts if the fleet is unchanged or has no rules.
 
 use super::later;
 use super::party::host_penalty;
@@ -16,6 +17,7 @@ const STRIDE: usize = 1024;
 /// From the end of one sweep to the next.
 const PAUSE_MS: u64 = 3_000;
 
+/// The state of the incremental scan.
 #[derive(Debug, Default)]
 pub(super) struct Suspects {
     broken: BTreeSet<ContainerId>,

@@ -18,6 +18,7 @@ pub struct Usage {
     vms: OrdMap<ContainerId, Measured>,
 }
 
+/// The latest and the average usage of one container VM.
 #[derive(Clone, Copy, Debug)]
 struct Measured {
     latest: Resources,

@@ -44,7 +44,7 @@ pub struct Guide {
     weights: Weights,
 }
 
-/// What counts besides waste, in 256ths.
+/// The weights of the cost terms other than waste, in 256ths.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Weights {
     /// Of the room that stays free.

@@ -11,7 +11,7 @@
 
 use std::cmp::Reverse;
 
-/// One kind of thing that may be put in, in whole units.
+/// One kind of item, in whole units.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Item {
     pub cpu: u64,
@@ -21,7 +21,7 @@ pub struct Item {
     pub most: u64,
 }
 
-/// How one free vector is filled best.
+/// The best fill of one free vector.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Fill {
     pub value: u64,
@@ -44,7 +44,7 @@ const DENSITY_BITS: u32 = 24;
 /// The density of what weighs nothing.
 const NO_BOUND: u128 = u128::MAX;
 
-/// How long to search.
+/// Bounds the search.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
     /// Nodes of the tree at most.
@@ -126,8 +126,8 @@ fn suffix_densities(items: &[Item], whole: (u64, u64)) -> Vec<[u128; WEIGHTINGS.
     densities
 }
 
-/// A node of the tree: what is left of the free vector, and what was put in is worth. The shares
-/// left are never less than the truth, since those of items are rounded down.
+/// A node of the search tree: the remaining free vector and the value so far. The remaining shares
+/// are never too small, because the shares of items are rounded down.
 #[derive(Clone, Copy)]
 struct Left {
     cpu: u64,
@@ -136,6 +136,7 @@ struct Left {
     value: u64,
 }
 
+/// The state of the branch-and-bound search.
 struct Search {
     items: Vec<Item>,
     densities: Vec<[u128; WEIGHTINGS.len()]>,
@@ -204,7 +205,7 @@ impl Search {
     }
 }
 
-/// The value of the best fill of every free vector of a grid, with as many of each item as fit.
+/// The value of the best fill of every free vector of a grid, with unlimited copies of each item.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Table {
     cpu_steps: usize,

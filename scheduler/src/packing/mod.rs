@@ -1,13 +1,14 @@
-//! Packing: how to use few hosts for a mix of shapes that comes and goes.
+//! Bin packing: uses few hosts for a changing mix of VM shapes.
 //!
-//! Three parts, each a function of its arguments. [`Guide`] learns the mix and says what a
-//! placement wastes, for the placement engine's pack strategy. [`plan_moves`] empties hosts by live
-//! migration within a budget, for the background. [`lower_bound`] says how few hosts could do, for
-//! people.
+//! There are three parts, each a pure function. [`Guide`] learns the mix and estimates the waste of
+//! a placement, for the pack strategy. [`plan_moves`] empties hosts in the background by live
+//! migration, within a budget. [`lower_bound`] reports the minimum number of hosts.
 //!
-//! Promises: deterministic, bounded, no panic on any input. Does not: know fleets, hosts' names or
-//! rules; who calls it brings dense rows and a predicate. Learning uses floats (inside `prices` and
-//! `simplex`); what comes out are whole numbers, and apply never calls any of it.
+//! Promises: deterministic, bounded work, and no panic on any input.
+//!
+//! Does not: depend on the fleet, host names or rules. The caller passes dense rows and a
+//! predicate. Learning uses floats (in `prices` and `simplex`), but all results are integers, and
+//! apply never calls this module.
 
 mod bound;
 mod grid;

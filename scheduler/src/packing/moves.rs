@@ -1,14 +1,15 @@
-//! The background packing plan: which container VMs to migrate so that hosts become empty.
+//! The background consolidation plan: which container VMs to migrate so that hosts become empty.
 //!
-//! Hosts are emptied one by one, the one whose container VMs cost least to move first. Each of them
-//! goes where the guide says that it wastes least among the hosts in use; where it fits nowhere, a
-//! smaller one may be moved on to make room, and one for that, to the depth set. A host that cannot
-//! be emptied whole is left as it was: half a plan costs and gains nothing.
+//! Hosts are emptied one at a time, starting with the cheapest to empty. Each container VM goes to
+//! the host in use where the guide estimates the least waste. If it fits nowhere, a smaller one may
+//! be moved to make room, recursively up to the configured depth. A host that cannot be emptied
+//! completely is left unchanged, because a partial plan has a cost and no benefit.
 //!
-//! Promises: in the order given every move fits when it is made and is allowed; no container VM
-//! moves twice; no host that was empty is filled; no more moves and memory than the budget;
+//! Promises: in the returned order, every move fits and is allowed. No container VM moves twice,
+//! and no empty host is filled. The moves and their memory stay within the budget. The result is
 //! deterministic.
-//! Does not: move for balance, nor know why a move is refused later (it is planned again then).
+//!
+//! Does not: balance load, or handle a move that is rejected later (the caller plans again).
 //!
 //! Sources: server consolidation by least-cost emptying (Beloglazov and Buyya, "Energy Efficient
 //! Allocation of Virtual Machines in Cloud Data Centers", 2010); making room by ejection chains
@@ -325,7 +326,7 @@ impl<'a, A: Fn(usize, usize, &[usize]) -> bool> Packer<'a, A> {
     }
 }
 
-/// Sums of room, by worth and by volume.
+/// Totals of free capacity, by value and by volume.
 #[derive(Clone, Copy, Debug, Default)]
 struct Rooming {
     worth: u128,

@@ -25,7 +25,7 @@ pub struct Priced {
     pub price: u64,
 }
 
-/// How hard to look.
+/// Bounds the work of the pricing search.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Effort {
     /// Patterns made at most.

@@ -1,14 +1,16 @@
-//! Who has how much free, so that a place is found among distinct free vectors, not among hosts.
+//! Indexes hosts by free capacity, so that a search visits distinct free vectors instead of all
+//! hosts.
 //!
-//! Promises: [`Rooms::best`] looks at every open host's free vector once per distinct vector; ties
+//! Promises: [`Rooms::best`] evaluates each distinct free vector of the open hosts once, and ties
 //! go to the lowest host. [`Rooms::take`] and [`Rooms::give`] undo each other exactly.
-//! Does not: know rules; the caller says who is allowed.
+//!
+//! Does not: know rules; the caller says which hosts are allowed.
 
 use super::guide::Guide;
 use berth_model::{Bytes, MilliCpus, Resources};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Free room of all hosts, and the open ones (those that may receive) by what they have free.
+/// The free capacity of all hosts, with the open ones (those that may receive VMs) indexed by it.
 #[derive(Clone, Debug)]
 pub struct Rooms {
     free: Vec<Resources>,

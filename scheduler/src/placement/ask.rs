@@ -1,6 +1,6 @@
-//! One request for a place, as everybody asks it: planner, API, what-if.
+//! One placement query, in the form that the planner, the API and what-if all use.
 //!
-//! Does not: own anything; it borrows from the container VM or the wish that it speaks for.
+//! Does not: own its data. It borrows from a container VM or a placement spec.
 
 use super::keeping::{Newcomer, seed_of};
 use super::{Delta, Load, Wish};
@@ -11,7 +11,7 @@ use berth_model::reservation::PlacementWish;
 use berth_model::{Bytes, ContainerVm, DatastoreId, Demand, EndpointId, ReservationId};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// What is asked for, and for whom.
+/// The demand to place, and its owner.
 #[derive(Clone, Copy, Debug)]
 pub struct Ask<'a> {
     /// Whose quota it takes, and whose rules speak of it.

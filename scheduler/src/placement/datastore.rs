@@ -12,7 +12,7 @@ use berth_model::{Bytes, Datastore, DatastoreId, Host, RuleKind, Scope};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-/// Where the disks go, and what preferred rules say against it.
+/// The datastores for the disks, and the penalty from preferred rules.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Chosen {
     /// For the delta, made or placed already; `None` for a request without one.

@@ -37,7 +37,7 @@ impl Default for BestFit {
     }
 }
 
-/// Sizes of hosts and shapes of what is placed, each with how many.
+/// The host sizes and the placed shapes, each with its count.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Seen {
     sizes: BTreeMap<(u64, u64), u32>,

@@ -1,13 +1,15 @@
-//! Where container VMs and reservations go: filters say which hosts may, scores say which of them
-//! is taken.
+//! Placement of container VMs and reservations. Filters determine the eligible hosts, and scores
+//! pick one.
 //!
-//! Two ways to the same answer. [`scan`] asks every host of a fleet: the plain reference. [`Mirror`]
-//! is a dense mirror of a fleet that gives that answer in a microsecond or so, and holds decisions
-//! that are on their way to the log. [`explain`] says why there is no answer: how many hosts each
-//! filter refused, and the smallest change of the request that would help.
+//! Two implementations give the same result. [`scan`] checks every host of a fleet and is the
+//! reference. [`Mirror`], the placement index, takes about a microsecond and also counts decisions
+//! that are not committed yet. [`explain`] reports why no host fits: how many hosts each filter
+//! refused, and the smallest change of the request that would help.
 //!
-//! Promises: exact and deterministic: the best by score among all that pass, ties by the order of
-//! hosts. Does not: change the fleet; apply has the last word on every decision.
+//! Promises: the result is exact and deterministic. It is the eligible host with the best score,
+//! and host order breaks ties.
+//!
+//! Does not: change the fleet. Apply validates every decision again.
 
 mod ask;
 mod datastore;

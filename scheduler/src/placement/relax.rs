@@ -18,7 +18,7 @@ use berth_model::{Bytes, Demand, EndpointId, Filter, Host, HostId, MilliCpus, Sc
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// A smaller demand, what it counts as, and how to say it.
+/// A reduced demand, with its cost and its description.
 type Cut = (u64, Relaxation, Demand);
 
 /// Cuts that are tried against what clusters keep.

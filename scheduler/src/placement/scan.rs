@@ -1,6 +1,9 @@
-//! The plain way: asks every host of the fleet. The reference that the mirror is held against.
+//! The full scan, which checks every host of the fleet. It is the reference for the placement
+//! index.
 //!
-//! Promises: the same filters as apply, the same scores as the mirror. Does not: remember anything.
+//! Promises: it uses the same filters as apply and the same scores as the placement index.
+//!
+//! Does not: keep any state.
 
 use super::datastore::{self, Chosen};
 use super::keeping::Keeping;

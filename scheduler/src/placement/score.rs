@@ -68,7 +68,7 @@ impl From<Strategy> for Rank {
     }
 }
 
-/// What a score looks at of a host.
+/// The host fields that a score uses.
 #[derive(Clone, Copy, Debug)]
 pub struct Fill {
     pub limit: Resources,

@@ -1,12 +1,15 @@
-//! Who has to give way, where the cluster's policy lets a request displace what has a lower
-//! priority.
+//! Chooses preemption victims, if the cluster's policy lets a request preempt lower priorities.
 //!
-//! The fewest on any host, of these the least important (the highest priority among them counts),
-//! of these the smallest (memory, then cpu), then the order of hosts. On one host that is a covering
-//! problem in a few dimensions; it is searched whole, by number of victims, up to [`STEPS_MAX`]
-//! steps, beyond which the largest give way first. Promises: with the victims gone the host passes
-//! every filter. Does not: displace for anything but room (cpu, memory, reserved memory, countable
-//! things, NUMA nodes); nor container VMs for a reservation, which could not wait for their end.
+//! It prefers the fewest victims on any host, then the lowest priority (the highest among the
+//! victims counts), then the smallest (memory, then CPU), then host order. On one host this is a
+//! covering problem in a few dimensions. It is searched exhaustively by number of victims for up to
+//! [`STEPS_MAX`] steps, after which the largest are chosen first.
+//!
+//! Promises: without the victims, the host passes every filter.
+//!
+//! Does not: preempt for anything but capacity (CPU, memory, reserved memory, countable resources,
+//! NUMA nodes). A reservation never preempts container VMs, because it could not wait for them to
+//! stop.
 
 use super::{Ask, Delta, datastore, score};
 use crate::fleet::Fleet;
@@ -22,7 +25,7 @@ const VICTIMS_MAX: usize = 16;
 /// Sets of victims that are tried for good, in their order.
 const TRIES_MAX: usize = 64;
 
-/// One that may have to give way, and what it holds in each dimension that is short.
+/// A possible victim, and its allocation in each dimension that is short.
 #[derive(Clone, Debug)]
 struct Candidate {
     victim: Victim,
@@ -32,7 +35,7 @@ struct Candidate {
     holds: Vec<u64>,
 }
 
-/// Smaller is better.
+/// The cost of preempting a set of victims. Smaller is better.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Harm {
     count: usize,
@@ -211,6 +214,7 @@ fn fewest(candidates: &[Candidate], short: &[u64]) -> Option<usize> {
     Some(fewest)
 }
 
+/// The state of the search for victims on one host.
 struct Search<'a> {
     candidates: &'a [Candidate],
     chosen: Vec<&'a Candidate>,

@@ -1,8 +1,12 @@
-//! Those that wait and that required rules keep on one host with each other.
+//! Affinity groups: waiting container VMs that required rules keep on the same host.
 //!
-//! Such a rule lets the first choose freely, and binds the others to that choice. Promises: the first goes to a
-//! host that takes all of them, with their sizes and their other rules, if there is one. Does not: keep the first
-//! waiting where there is none, nor count on any that does not wait yet.
+//! The first member can go to any host, and the rule then binds the others to that host.
+//!
+//! Promises: the first member goes to a host that admits the whole group, with its sizes and its
+//! other rules, if such a host exists.
+//!
+//! Does not: delay the first member if there is no such host, or consider members that are not
+//! waiting yet.
 
 use crate::fleet::Fleet;
 use crate::fleet::rules::{GroupKey, Matched};
@@ -14,7 +18,7 @@ use std::collections::BTreeMap;
 const LOOKS_MAX: usize = 4096;
 const COMPANY_MAX: usize = 64;
 
-/// Who waits, by the groups that are to be together.
+/// The waiting container VMs, by affinity group.
 pub(super) struct Companies(BTreeMap<GroupKey, Vec<ContainerId>>);
 
 impl Companies {

@@ -1,11 +1,11 @@
-//! Container VMs that wait: which one is decided next, and what came of those that were.
+//! The planner for waiting container VMs: chooses the next one to decide, and tracks the outcomes.
 //!
-//! Promises: each plan is exact: its decisions were made on the fleet as it will be once those
-//! before them, and those of plans that are still open, have been applied. By priority, then in
-//! turn between endpoints, then by age; those that must share a host at once. What was refused is decided again only when something of
-//! the kind that refused it has changed, one of each class at a time; its refusal is proposed only
-//! if it reads differently from the recorded one. Everything here can be lost at any time: a fresh
-//! planner decides the same.
+//! Promises: each plan is exact, because its decisions are made on the fleet as it will be after
+//! earlier decisions and open plans are applied. The order is by priority, then round robin between
+//! endpoints, then by age. Container VMs that must share a host are decided together. A refused
+//! container VM is retried only after a relevant change, one per class at a time. A refusal is
+//! proposed only if it differs from the recorded one. All state here can be lost: a new planner
+//! decides the same.
 
 use super::company::{self, Companies};
 use super::displacing::Displacing;
@@ -30,7 +30,7 @@ pub const ITEMS_MAX: usize = 256;
 /// Classes explained in one plan: each explanation looks at every host.
 const EXPLANATIONS_MAX: usize = 8;
 
-/// One that waits for a decision: since when, and whether on behalf of its class.
+/// A container VM in the queue: since when it has waited, and whether it represents its class.
 #[derive(Clone, Debug)]
 struct Waiting {
     /// Of the caller's clock.
@@ -38,7 +38,7 @@ struct Waiting {
     class: Option<Arc<Class>>,
 }
 
-/// What became of a plan.
+/// The outcome of a proposed plan.
 #[derive(Debug)]
 pub enum Outcome<'a> {
     /// It was applied, and the fleet shows it.

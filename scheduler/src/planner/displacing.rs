@@ -1,8 +1,8 @@
-//! Container VMs that wait for others to give way.
+//! Container VMs that wait for their preemption victims to stop.
 //!
-//! Promises: one displaces once: until its victims are gone, their room counts as its own in the
-//! mirror, and it is not decided about. While victims of an earlier leader are on their way out,
-//! nothing new is displaced: whose room that will be is not known any more.
+//! Promises: a container VM preempts only once. Until its victims are gone, the placement index
+//! counts their capacity as its own, and it is not planned again. No new preemption starts while
+//! victims of an earlier leader are stopping, because the owner of that capacity is unknown.
 
 use crate::fleet::Fleet;
 use crate::placement::Ticket;
@@ -10,6 +10,7 @@ use berth_model::command::{Decision, PlaceItem};
 use berth_model::{ContainerId, HostId, Victim};
 use std::collections::{BTreeMap, BTreeSet};
 
+/// The preemptions in progress.
 #[derive(Debug, Default)]
 pub(super) struct Displacing {
     by_container: BTreeMap<ContainerId, Pending>,
@@ -17,6 +18,7 @@ pub(super) struct Displacing {
     leaving: BTreeSet<ContainerId>,
 }
 
+/// One preemption in progress.
 #[derive(Debug)]
 struct Pending {
     host: HostId,

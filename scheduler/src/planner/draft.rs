@@ -11,10 +11,10 @@ use berth_model::{
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Age, then id.
+/// Orders container VMs by age, then by id.
 pub(super) type Order = (u64, ContainerId);
 
-/// Requests that get the same answer as long as nothing changes.
+/// Requests that get the same result while the fleet is unchanged.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Class {
     endpoint: EndpointId,
@@ -69,7 +69,7 @@ pub(super) fn has_left(older: &ContainerVm, newer: Option<&ContainerVm>) -> bool
     })
 }
 
-/// A plan in the making.
+/// A plan under construction.
 pub(super) struct Draft {
     pub number: u64,
     pub fleet: Arc<Fleet>,

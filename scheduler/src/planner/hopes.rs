@@ -1,16 +1,19 @@
-//! Which changes of the fleet could let in what was refused, and when the last of each kind was.
+//! Requeue triggers: the kinds of fleet change that could admit a refused request, and when each
+//! last occurred.
 //!
-//! A refusal names the filter that refused each host first. Unless something of the kind that this
-//! filter looks at changes for the better, the same request is refused again, so it is not asked
-//! again. Promises: never misses a change that could help; may hope in vain. Does not: look at
-//! requests.
+//! A refusal records the first filter that refused each host. The request is retried only after an
+//! improvement in something that one of these filters checks.
+//!
+//! Promises: no change that could help is missed. A retry may still fail.
+//!
+//! Does not: inspect requests.
 
 use crate::fleet::{Fleet, LoadChange};
 use berth_model::{EndpointId, Explanation, Filter, Host};
 use berth_wire::planted::{self, Bug};
 use std::collections::BTreeMap;
 
-/// A set of kinds of changes.
+/// A set of change kinds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Kinds(u8);
 
@@ -61,7 +64,7 @@ impl Kinds {
     }
 }
 
-/// When the last change of each kind was seen, counted in looks.
+/// The last occurrence of each kind of change, counted in observed fleets.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Hopes {
     looks: u64,

@@ -1,13 +1,16 @@
-//! Turns what waits for a place into decisions.
+//! Turns waiting requests into placement decisions.
 //!
-//! Two kinds wait. Container VMs stand in the log; the leader decides about them ([`Planner`]).
-//! Placement requests come to any replica and are decided there ([`placing`]). Both decide on a
-//! mirror of their own that counts what they decided before the fleet shows it, so several plans
-//! may be under way at once, and several planners may work on shares of the queue: where two of
-//! them take the same room, apply rejects the later one, item by item, and it is planned again.
+//! There are two kinds of request. Container VMs are recorded in the log, and the leader places
+//! them ([`Planner`]). Placement requests arrive at any replica and are decided there
+//! ([`placing`]). Each planner has its own placement index, which counts its decisions before the
+//! fleet shows them. Several plans can therefore be in flight, and several planners can share the
+//! queue. If two planners allocate the same capacity, apply rejects the later item, and it is
+//! planned again.
 //!
-//! Promises: a plan is exact for the fleet that it was made on and what its own planner has under
-//! way. Does not: propose, or read a clock; actors do, and apply has the last word.
+//! Promises: a plan is exact for the fleet on which it was made plus its planner's pending
+//! decisions.
+//!
+//! Does not: propose or read a clock; actors do. Apply validates every decision again.
 
 mod company;
 mod containers;

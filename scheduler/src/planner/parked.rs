@@ -14,6 +14,7 @@ pub(super) struct Parked<C, K, V> {
     classes: BTreeMap<C, Class<K, V>>,
 }
 
+/// The parked requests of one class.
 #[derive(Clone, Debug)]
 struct Class<K, V> {
     endpoint: EndpointId,
@@ -23,7 +24,7 @@ struct Class<K, V> {
     members: BTreeMap<K, V>,
 }
 
-/// Why and when one was refused.
+/// The reason and time of a refusal.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Refused {
     pub endpoint: EndpointId,

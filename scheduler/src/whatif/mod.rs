@@ -1,7 +1,10 @@
-//! What would be: room for more of a shape, the loss of hosts, a drain. Nothing changes.
+//! What-if queries: the remaining capacity for a shape, the loss of hosts, and a drain. They change
+//! nothing.
 //!
-//! Promises: every answer is that of the shipped code on a copy of the fleet: the mirror decides,
-//! apply takes. Does not: propose, nor know what will really happen meanwhile.
+//! Promises: every result comes from the production code on a copy of the fleet. The placement
+//! index decides, and apply accepts.
+//!
+//! Does not: propose commands, or predict concurrent changes.
 
 mod capacity;
 mod moves;
@@ -15,6 +18,7 @@ use crate::fleet::Fleet;
 use berth_model::{ClusterId, EndpointId, HostId, PlacementWish};
 use std::sync::Arc;
 
+/// A what-if query.
 #[derive(Clone, Debug)]
 pub enum Question {
     /// How many more of this shape fit, `most` at most, now and after the loss of any one host.
@@ -25,6 +29,7 @@ pub enum Question {
     Drain { host: HostId },
 }
 
+/// The result of a what-if query.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Answer {
     Capacity(Capacity),

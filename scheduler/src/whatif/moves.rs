@@ -35,7 +35,7 @@ pub struct Move {
     pub to: Result<Place, Box<Explanation>>,
 }
 
-/// What has to move.
+/// Identifies a container VM or reservation that has to move.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Subject {
     ContainerVm(ContainerId),
@@ -112,7 +112,7 @@ pub(super) fn after_loss(fleet: &Arc<Fleet>, host: HostId) -> (Mirror, u64) {
     (mirror, homeless)
 }
 
-/// One that has to go somewhere else.
+/// A container VM or reservation that needs another host.
 struct Mover {
     subject: Subject,
     from: HostId,
@@ -179,7 +179,7 @@ fn movers(fleet: &Fleet, hosts: &[HostId]) -> Vec<Mover> {
     found.into_iter().map(|(_, mover)| mover).collect()
 }
 
-/// A copy of the fleet that goes on.
+/// A copy of the fleet to which the simulated moves are applied.
 struct Ahead {
     fleet: Fleet,
 }

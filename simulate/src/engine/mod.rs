@@ -1,13 +1,16 @@
-//! The planning process as a whole, on one thread: the shipped desk of placement requests, the
-//! shipped fleet, and the bytes of the commands between them.
+//! The whole planning process on one thread: the production placement worker and fleet, with
+//! encoded commands between them.
 //!
 //! ```text
-//!  wishes ─► desk (queue, mirror: decide) ─► Reserve, encoded ─► Commits (decode, apply) ─► answer
+//!  specs ──► worker (queue, index lookup) ─► Reserve, encoded ─► Commits (decode, apply) ─► answer
 //!              ▲                                                       │
 //!              └──────────── follows the next fleet ◄──────────────────┘
 //! ```
-//! Promises: what each part took of the process's CPU is kept apart; what apply rejects the desk
-//! decides again, and it counts as a conflict. Does not: log, replicate or wait.
+//!
+//! Promises: CPU time is measured separately for each part. The worker retries an item that apply
+//! rejects, and that counts as a conflict.
+//!
+//! Does not: write a log, replicate or wait.
 
 mod commits;
 
@@ -47,7 +50,7 @@ pub enum EngineError {
     Format(#[from] FormatError),
 }
 
-/// What the parts took of the process's CPU.
+/// The CPU time of each part.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Spent {
     /// Queueing, choosing places, making and encoding the commands.
@@ -73,6 +76,7 @@ impl Spent {
     }
 }
 
+/// A placement that is reserved.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Held {
     pub id: ReservationId,

@@ -61,7 +61,7 @@ enum Stage {
     Over,
 }
 
-/// What anybody would see who looked on.
+/// An action that an outside observer would see.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Deed {
     Started,
@@ -69,7 +69,7 @@ pub enum Deed {
     Stopped,
 }
 
-/// How a service misbehaves.
+/// The ways in which a service misbehaves.
 #[derive(Clone, Debug, Default)]
 pub struct Habits {
     /// By [`Attempt`]: how many in a row fail, and how many have.
@@ -84,6 +84,7 @@ pub enum Attempt {
     Migration,
 }
 
+/// The misbehaviour of all services.
 pub type AllHabits = BTreeMap<berth_model::ContainerId, Habits>;
 
 impl Habits {

@@ -1,4 +1,5 @@
-//! `berth simulate ha`: scenarios of high availability, judged by an expected outcome or by what a peer did.
+//! `berth simulate ha`: high availability scenarios, checked against an expected outcome or the
+//! behaviour of a peer.
 //!
 //! ```text
 //!  scenario ─► operator ─► world: leader (fleet, planner, detector, mover) ◄─► hosts (keeper, witness)
@@ -6,9 +7,11 @@
 //!              translate
 //! ```
 //!
-//! Promises: all that decides is the code that ships, with its default timers; every service is exactly-one; nothing
-//! depends on a scenario's name. Simulated are time, machines (a start takes a second, a migration five), the network
-//! and one shared datastore. Does not: replicate, or let schedulers fail; `storm` does.
+//! Promises: all decisions are made by the production code with its default timers. Every service
+//! is exactly-one. Nothing depends on a scenario's name. Time, VMs (a start takes one second, a
+//! migration five), the network and one shared datastore are simulated.
+//!
+//! Does not: replicate or fail schedulers; `storm` does.
 
 mod expectation;
 mod host;
@@ -33,7 +36,7 @@ use std::collections::BTreeMap;
 /// So long a run goes on after its last round.
 const AFTERMATH_SECONDS: u64 = 600;
 
-/// What came of one scenario.
+/// The result of one scenario.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Report {
     pub scenario: String,
@@ -59,6 +62,7 @@ pub struct Report {
     pub peer_recovery_seconds: BTreeMap<String, u64>,
 }
 
+/// Whether a scenario passed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Verdict {
@@ -67,7 +71,7 @@ pub enum Verdict {
     NotApplicable,
 }
 
-/// Why a run ends before its time.
+/// The reason why a scenario ends early.
 #[derive(Debug, thiserror::Error)]
 enum Trouble {
     /// A command has no counterpart here.

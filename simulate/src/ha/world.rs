@@ -23,6 +23,7 @@ const MIGRATION_MS: Millis = 5000;
 /// Between two reports of use.
 const USAGE_MS: Millis = 5000;
 
+/// The leader and the hosts of one running scenario.
 pub struct World {
     pub leader: Leader,
     pub hosts: Vec<Host>,

@@ -1,4 +1,4 @@
-//! Whether what clients saw has an order in which it makes sense: linearizability, key by key.
+//! A linearizability checker for client histories, key by key.
 //!
 //! ```text
 //!  clients ── record(key, span, deed) ─► History ─► per key: search for an order ─► check()
@@ -6,16 +6,16 @@
 //!                                                           that no order explains
 //! ```
 //!
-//! A history is linearizable if every operation can be given one instant between its call and its
-//! answer, so that each answer is what a single register would have said. An operation that nobody
-//! heard the answer of may have had its effect at any time after its call, or never, but not
-//! twice. Histories of many keys are linearizable if the history of each one is (Herlihy and Wing,
-//! "Linearizability: a correctness condition for concurrent objects", 1990), so each is searched
-//! for itself.
+//! A history is linearizable if every operation can be assigned an instant between its call and its
+//! response, such that each response matches a single register. An operation without a response may
+//! take effect at any time after its call, or never, but not twice. A history of many keys is
+//! linearizable if the history of each key is (Herlihy and Wing, "Linearizability: a correctness
+//! condition for concurrent objects", 1990), so each key is searched separately.
 //!
-//! Promises: pure, the same answer for the same history, and an end: a search that grows past its
-//! bound is reported as undecided, never as well. Does not: watch clocks; the caller stamps calls
-//! and answers by one clock, in whatever unit.
+//! Promises: the check is pure, deterministic and terminates. A search that exceeds its bound is
+//! reported as undecided, never as a pass.
+//!
+//! Does not: read clocks. The caller timestamps calls and responses with one clock, in any unit.
 
 mod search;
 mod violation;
@@ -49,7 +49,7 @@ pub struct Span {
     pub answered: Option<u64>,
 }
 
-/// What was done, as the answer tells it. Where no answer came: what was asked for.
+/// An operation and its result, or only the request if there was no response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Deed<V> {
     /// The key held this, or nothing. A removal refused for want of the object is `Read(None)`.
@@ -68,7 +68,7 @@ pub enum Deed<V> {
     Remove,
 }
 
-/// Why a history was not found linearizable.
+/// The reason why a history was not shown to be linearizable.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Fault<K: std::fmt::Debug, V: std::fmt::Debug> {
     #[error(transparent)]

@@ -32,7 +32,7 @@ pub const NOTHING: usize = 0;
 /// Positions that are looked at before the search gives up: some 50 MB of memory.
 const POSITIONS_MAX: usize = 1 << 18;
 
-/// An operation on a key whose values are numbers from 1.
+/// An operation on a key whose values are numbered from 1.
 #[derive(Clone, Copy, Debug)]
 pub struct Step {
     pub called: u64,
@@ -42,7 +42,7 @@ pub struct Step {
     pub leaves: Option<usize>,
 }
 
-/// What an operation says of the value that it found.
+/// The value that an operation observed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Sight {
     Unseen,
@@ -50,6 +50,7 @@ pub enum Sight {
     IsNot(usize),
 }
 
+/// The outcome of a search.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
     Linearizable,
@@ -103,7 +104,7 @@ pub fn search(steps: &[Step]) -> Verdict {
     }
 }
 
-/// What is done, and what the key holds then.
+/// The completed operations and the resulting value of the key.
 struct Position {
     /// In the order of their calls; those that were answered first.
     steps: Vec<Step>,
@@ -126,7 +127,7 @@ struct Position {
     trail: Vec<Taken>,
 }
 
-/// How to go back by one step.
+/// The data needed to undo one step.
 struct Taken {
     step: usize,
     first: usize,
@@ -134,7 +135,7 @@ struct Taken {
     is_owed: bool,
 }
 
-/// Answered steps that may come next, and when the first of those to come was answered.
+/// The completed steps that may come next, and the earliest response time of the remaining ones.
 struct Open {
     steps: Vec<usize>,
     until: u64,

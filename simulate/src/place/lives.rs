@@ -1,4 +1,4 @@
-//! Container VMs from create to running, under load and one at a time.
+//! The lifecycle of container VMs from create to running, under load and one at a time.
 
 use super::cell::Cell;
 use super::load::Step;
@@ -8,7 +8,7 @@ use super::{Options, PlaceError};
 use crate::sheet::Sheet;
 use std::collections::BTreeMap;
 
-/// What is left of them.
+/// The container VMs that the lifecycle cases leave behind, and the failed commands.
 pub struct Lives {
     pub vms: u32,
     pub failed: BTreeMap<String, u64>,

@@ -20,7 +20,7 @@ use tokio::sync::Notify;
 /// takes the oldest first, so that looking for all of them would only cost the leader its time.
 const LOOKAHEAD: usize = 2048;
 
-/// What a load came to.
+/// The result of one load phase.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Step {
     /// From submit to answer, of each accepted command.
@@ -34,7 +34,7 @@ pub struct Step {
     pub failed: BTreeMap<String, u64>,
 }
 
-/// What single container VMs took, each alone.
+/// The latencies of container VMs that were started one at a time.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Alone {
     /// Of creates and starts.

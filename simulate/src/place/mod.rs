@@ -1,21 +1,23 @@
-//! `berth bench place`: a cell of real scheduler replicas, each a process of its own with its log
-//! on disk, fsync and mutual TLS, and simulated nodes that register, obey and report.
+//! `berth bench place`: a cell of real scheduler replicas with simulated nodes. Each replica is a
+//! separate process with its log on disk, fsync and mutual TLS. The nodes register, apply
+//! assignments and report.
 //!
 //! ```text
 //!  this process ── orders, stdin and stdout ──► replica 1..R   (one of them leads and gives load)
 //!        └─ simulated nodes ── TLS sessions ──────►  │
 //! ```
-//! Requests are made inside the leader's process, as its HTTP listeners make them; with `http` they
-//! come over HTTP/1.1 from this process to replicas that run as `berth scheduler`. A simulated node
-//! starts what it is told to at once: the figures hold no time of a hypervisor, a guest or an image.
 //!
-//! Cases: `batch` (every placement held, many in a request), `single-1` and `single-K` (one in a
-//! request, one request or K at once), then the life of container VMs: all but the last few are
-//! created, with many commands in flight; then all are started the same way; then the last few are
-//! created and started one at a time, as a single user would.
+//! Requests are made inside the leader's process, as its HTTP listeners would make them. With
+//! `http`, this process sends them over HTTP/1.1 to `berth scheduler` replicas. A simulated node
+//! starts VMs instantly, so the figures exclude the hypervisor, the guest and images.
 //!
-//! Cells that are larger than [`SESSIONS_MAX`], and several cells at once, have hosts that are known
-//! to the fleet without a session of a node; there the lives of container VMs are left out.
+//! The cases are `batch` (many reserved placements per request), `single-1` and `single-K` (one per
+//! request, with 1 or K requests in flight), and the lifecycle of container VMs. For the lifecycle,
+//! all but the last few are created with many commands in flight, and then started in the same way.
+//! The last few are created and started one at a time, as a single user would.
+//!
+//! In cells larger than [`SESSIONS_MAX`], and with several cells at once, hosts are registered
+//! without a node session and the lifecycle cases are skipped.
 
 mod cell;
 mod http;

@@ -26,7 +26,7 @@ const PAUSE: Duration = Duration::from_millis(200);
 /// Nodes that dial at once: real ones do not share one machine's CPUs.
 const DIALS: usize = 64;
 
-/// What all nodes together did.
+/// The totals over all nodes.
 pub struct Tally {
     dials: Semaphore,
     /// Sessions that ended after their welcome.
@@ -112,7 +112,7 @@ impl Runs {
     }
 }
 
-/// Why a session ended.
+/// The reason why a session ended.
 enum End {
     Redirected(Option<u64>),
     Lost(String),

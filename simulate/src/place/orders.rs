@@ -33,6 +33,7 @@ impl Configuration {
     }
 }
 
+/// A command from the benchmark to a replica process.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Order {
     /// Wait until the cell is set up and this replica knows its leader.
@@ -63,6 +64,7 @@ pub enum Order {
     Snapshot,
 }
 
+/// A replica process's response.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Told {
     Done,

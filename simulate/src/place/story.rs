@@ -1,4 +1,4 @@
-//! The steps of the benchmark, and what they amount to.
+//! The phases of the benchmark, and the figures and checks that they produce.
 
 use super::cell::Cell;
 use super::lives::{self, Lives};
@@ -149,6 +149,7 @@ pub fn quantiles(sheet: &mut Sheet, case: &str, names: [&'static str; 2], sample
     }
 }
 
+/// The results that the checks use.
 struct Seen {
     /// When everything was placed.
     full: Checked,

@@ -55,7 +55,7 @@ pub struct Churn<W> {
     population: u64,
 }
 
-/// What the rounds came to.
+/// The results of all rounds.
 #[derive(Debug, Default)]
 pub struct Measured {
     pub spent: Spent,

@@ -77,6 +77,7 @@ pub fn run(sheet: &mut Sheet, hosts: u32, vms: u32, seed: u64) -> Result<(), Eng
     Ok(())
 }
 
+/// The state of the benchmark.
 struct Bench {
     made_up: MadeUp,
     commits: Commits,

@@ -1,18 +1,19 @@
-//! `berth bench plan`: the planning process as a whole, in memory: the shipped fleet, its mirror,
-//! and every command between them.
+//! `berth bench plan`: the whole planning process in memory, with the production fleet, the
+//! placement index and every command between them.
 //!
 //! Cases:
-//! - `churn`: placements that are held, on a cell filled to 85 %; in rounds, some are released and
-//!   as many come. A decision is one place (host, NUMA nodes and datastores together) that was
-//!   found and held; what is counted is the CPU of the whole process: making the commands, deciding,
-//!   apply with all its sums and indexes, and bringing the mirror up to the fleet.
-//! - `container-vms`: the same for container VMs with every command of their lives.
-//! - `planners-P`: several planner threads on one snapshot each.
-//! - `hosts-N`: growth of the cost with the cell.
-//! - `replay`: the Azure trace with its arrivals and departures.
-//! - `quality-…`: what each strategy reaches, beside a full scan and the bound.
 //!
-//! There is no log, no network and no other replica here.
+//! - `churn`: reserved placements on a cell that is 85 % full. Each round releases some and adds as
+//!   many. A decision is one placement (host, NUMA nodes and datastores) that was found and
+//!   reserved. The CPU time covers the whole process: building commands, deciding, apply with its
+//!   sums and indexes, and updating the placement index.
+//! - `container-vms`: the same for container VMs, with every command of their lifecycle.
+//! - `planners-P`: several planner threads, each with its own snapshot.
+//! - `hosts-N`: how the cost grows with the cell.
+//! - `replay`: the Azure trace with its arrivals and departures.
+//! - `quality-…`: the result of each strategy, compared with a full scan and the bound.
+//!
+//! There is no log, no network and no other replica.
 
 mod churn;
 mod containers;

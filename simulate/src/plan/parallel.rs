@@ -27,19 +27,19 @@ use std::time::Duration;
 /// Batches that are measured with any number of planners.
 const BATCHES_MAX: u64 = 400;
 
-/// To a planner.
+/// A message to a planner.
 enum Order {
     Place { fleet: Arc<Fleet>, wishes: Vec<Arc<PlacementWish>> },
     Applied { fleet: Arc<Fleet>, number: u64, index: u64, answer: Answer },
 }
 
-/// From a planner, whose number comes first.
+/// A message from a planner, starting with its number.
 enum Told {
     Proposed(usize, u64, Vec<u8>),
     Done(usize, Result<PlaceAnswer, PlaceTrouble>, u64),
 }
 
-/// A cell that is full, and what is to come.
+/// A filled cell and the requests still to come.
 pub struct Ground {
     commits: Commits,
     mix: Mix,
@@ -61,6 +61,7 @@ impl Ground {
     }
 }
 
+/// The results of one case.
 #[derive(Debug, Default)]
 struct Found {
     cpu: Duration,

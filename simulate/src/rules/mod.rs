@@ -1,9 +1,9 @@
-//! `berth bench rules`: what rules cost, and whether they are kept.
+//! `berth bench rules`: the cost of placement rules, and whether they are satisfied.
 //!
-//! For each kind of rule the churn of `bench plan` on a cell of its own, with the same requests,
-//! labels and departures, and one rule that speaks of all groups. A [`referee::Referee`] that
-//! shares no code with the engine judges every place. With `--trace huawei:…`, all requests of that
-//! trace in the order of the file, with its NUMA widths and its three rules.
+//! For each kind of rule, the churn of `bench plan` runs on a separate cell with the same requests,
+//! labels and departures, and one rule that covers all groups. A [`referee::Referee`] that shares
+//! no code with the scheduler checks every placement. With `--trace huawei:…`, all requests of that
+//! trace run in file order, with its NUMA widths and its three rules.
 
 mod huawei;
 mod kinds;

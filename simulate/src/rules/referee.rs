@@ -19,7 +19,7 @@ struct Site {
     flash: bool,
 }
 
-/// Of one group, what is placed.
+/// The current placements of one group.
 #[derive(Clone, Debug, Default)]
 struct Present {
     hosts: BTreeMap<HostId, u32>,

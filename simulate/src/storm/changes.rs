@@ -1,9 +1,9 @@
-//! What operators change of a cell that runs: policies, quotas, rules, its release, and what hosts are
-//! made of.
+//! Operator changes to a running cell: policies, quotas, rules, its release, and host resources.
 //!
-//! Promises: half of all changes go back to what a storm begins with, so that there is room again.
-//! Any other may leave more placed than there is room for, or somebody where a new rule would not have
-//! him. Does not: say what must hold then; `invariants` does.
+//! Promises: half of all changes restore the initial settings, so that capacity becomes free again.
+//! Any other change may leave a host overallocated or a new rule violated.
+//!
+//! Does not: define the expected behaviour; `invariants` does.
 
 use super::dice::Dice;
 use super::setting::{self, RULES};

@@ -1,10 +1,10 @@
-//! Clients: each does one thing after the other through any replica, and asks again under the same
-//! key until it has an answer.
+//! Simulated clients. Each sends one request at a time to any replica, and retries with the same
+//! idempotency key until it gets a response.
 //!
-//! Promises: what a client was told is held against what is true: an acknowledged command is in the
-//! log with that answer, a read shows all that anybody was told before it began, and a watch that
-//! goes from replica to replica misses nothing and repeats nothing. What they saw of one thing that
-//! all write is held against itself; see `register`.
+//! Promises: responses are checked against the oracle. An acknowledged command is in the log with
+//! that result. A read includes everything acknowledged to any client before it started. A watch
+//! that moves between replicas neither misses nor repeats events. `register` checks the
+//! linearizability of one value that all clients write.
 
 use super::dice::Dice;
 use super::register::{self, Register};
@@ -26,7 +26,7 @@ use std::time::Duration;
 
 const PATIENCE: Duration = Duration::from_secs(2);
 
-/// What it waits for, at one replica.
+/// The response that a client is waiting for from one replica.
 enum Waiting {
     Command {
         request: RequestId,
@@ -66,7 +66,7 @@ pub struct Clients {
     setup: Vec<CommandBody>,
 }
 
-/// Whether a wish was granted, or is to be tried again.
+/// Whether a request succeeded or must be retried.
 enum Heard {
     Done,
     Again,

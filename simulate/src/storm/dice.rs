@@ -1,9 +1,10 @@
-//! The one source of chance in a run: everything that is drawn comes from the seed.
+//! The only source of randomness in a simulation run. All values derive from the seed.
 
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use std::ops::Range;
 
+/// The seeded random number generator.
 pub struct Dice(StdRng);
 
 impl Dice {

@@ -1,4 +1,4 @@
-//! What goes wrong. How it strikes stands in `world::strikes`.
+//! The kinds of fault. `world::strikes` injects them.
 
 use super::dice::Dice;
 use super::time::{CLOCK_NEAR_MS, HOUR_MS, MILLISECOND, Micros, SECOND};

@@ -69,7 +69,7 @@ pub struct Host {
     pub session_before: Option<(u64, u64)>,
 }
 
-/// The world as a host touches it.
+/// The parts of the simulation that a host interacts with.
 pub struct Around<'a> {
     pub datastore: &'a mut Datastore,
     pub witness: &'a Witness,

@@ -1,7 +1,8 @@
-//! What a host says that is not so, never was, or is so no more.
+//! False or outdated reports from a host.
 //!
-//! Does not: deny a run of its own that goes on, or begins while the word is on its way, or claim one from
-//! before the cell was founded of what never started since. Nobody else can know of that, so it is believed.
+//! Does not: generate reports that the cell cannot detect as false. It never denies one of the
+//! host's own runs that continues or starts while the report is in transit. It also never claims a
+//! run from before the cell was created for a container VM that has not started since.
 
 use super::dice::Dice;
 use super::hosts::Host;

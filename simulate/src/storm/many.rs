@@ -1,4 +1,4 @@
-//! Many seeds, on all cores, told in their order.
+//! Runs many seeds on all cores and reports them in order.
 
 use super::{Options, Report, Trace, run};
 use berth_wire::planted;

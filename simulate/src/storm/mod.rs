@@ -1,4 +1,5 @@
-//! `berth simulate cell`: a whole cell in a storm of faults, decided by one number.
+//! `berth simulate cell`: deterministic simulation of a whole cell under faults, determined by a
+//! seed.
 //!
 //! ```text
 //!   seed ─► world: clients, three schedulers, network, disks, hosts ── event by event ──┐
@@ -7,19 +8,20 @@
 //!   then the faults end: everything must heal, and serve, within a bound
 //! ```
 //!
-//! What decides is the code that ships: the replica's loop and its log's writer, the fleet, planner
-//! and placement desk, liveness and assignments, and on hosts obedience, the assignment diff and the
-//! outbox of facts. Simulated are threads, clocks, sockets, disks, virtual machines, and the steps
-//! that actors take between those parts. Disks of volumes have no lock, so that the fleet alone must keep
-//! their writers apart.
+//! The production code makes all decisions: the replica's loop and log writer, the fleet, the
+//! planner and placement worker, liveness and assignments. On hosts it runs the generation check,
+//! the assignment diff and the outbox of facts. Threads, clocks, sockets, disks, VMs and the actors
+//! between these parts are simulated. Volume disks have no lock, so the fleet alone must keep their
+//! writers apart.
 //!
-//! That storm is about the group of schedulers. Each seed has a second one, [`outage`], about hosts that are
-//! fenced and container VMs that move.
+//! This simulation tests the scheduler group. Each seed also runs a second one, [`outage`], which
+//! tests fencing and migration.
 //!
-//! Promises: the same seed gives the same run, to the last byte of its trace. A panic of what ships is
-//! a run that failed.
-//! Does not: run the log on its real file format but in half of all seeds, or lose some of what a disk
-//! holds and leave the rest.
+//! Promises: the same seed gives the same run, down to the last byte of its trace. A panic in
+//! production code fails the run.
+//!
+//! Does not: simulate partial loss of a disk's data. Only half of the seeds run the log on its real
+//! file format.
 
 mod changes;
 mod clients;
@@ -70,7 +72,7 @@ pub struct Options {
     pub steps: u64,
 }
 
-/// What came of it.
+/// The result of a simulation run.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Report {
     pub seed: u64,
@@ -83,6 +85,7 @@ pub struct Report {
     pub reason: Option<String>,
 }
 
+/// Whether a simulation run passed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Verdict {

@@ -9,7 +9,7 @@ use super::time::{MILLISECOND, Micros};
 use berth_raft::stepped::Letter;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// From replica to replica.
+/// The direction from one replica to another.
 pub type Way = (u64, u64);
 
 #[derive(Debug, Default)]

@@ -1,9 +1,9 @@
-//! One thing that all clients write and read through all replicas: the default memory of an endpoint
-//! that nobody else uses. What they were told must have an order in which it makes sense.
+//! A register that all clients read and write through all replicas: the default memory of an
+//! otherwise unused endpoint. Its history must be linearizable.
 //!
-//! Promises: no two writes share a value, so whose write a read saw is never in doubt. A write is sent
-//! once and without a key: one whose fate nobody heard may have been done later, or never; one that was
-//! refused must not have been done.
+//! Promises: every write has a unique value, so each read identifies its write. A write is sent
+//! once and without an idempotency key. A write without a response may take effect later or never.
+//! A rejected write must not take effect.
 
 use super::time::Micros;
 use crate::history::{Deed, History, Span};

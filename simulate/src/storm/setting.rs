@@ -1,6 +1,7 @@
-//! What every storm begins with: a few hosts on one shared datastore, a tenant with a quota, a rule,
-//! and the shapes that clients ask for. Beside it, rules that operators make later, volumes and networks.
-//! Most cells are founded as this build does it, some as the first release did.
+//! The initial state of every simulation run: a few hosts on one shared datastore, a tenant with a
+//! quota, a rule, and the shapes that clients request. It also defines the rules, volumes and
+//! networks that are created later. Most cells are bootstrapped as this build does it, some as the
+//! first release did.
 
 use super::register::{REGISTER, REGISTER_NAME};
 use crate::cell::{CLUSTER, ENDPOINT, ENDPOINT_NAME, facts, host_id};

@@ -1,4 +1,4 @@
-//! What clients want: which of all that a tenant can do, and how often.
+//! The requests of simulated clients: which tenant operations they perform, and how often.
 
 use super::dice::Dice;
 use super::register::Register;
@@ -13,7 +13,7 @@ use berth_model::{
 };
 use berth_scheduler::Fleet;
 
-/// What a client wants done.
+/// An operation that a client requests.
 #[derive(Clone)]
 pub enum Wish {
     Command {
@@ -33,7 +33,7 @@ pub enum Wish {
     Read,
 }
 
-/// What a client has made and nobody else changes. Volumes and networks are everybody's.
+/// The objects that a client created and that only it changes. Volumes and networks are shared.
 #[derive(Default)]
 pub struct Made {
     pub containers: Vec<ContainerId>,

@@ -1,9 +1,8 @@
-//! What is true of the log: each command as the first replica applied it, against which all others
-//! are held.
+//! The log oracle: records each command as the first replica applied it, and compares all other
+//! replicas with that record.
 //!
-//! Promises: a replica that applies something else, or the same to another effect, is noticed at
-//! that command. The invariants look at each new state here, once, whichever replica gets there
-//! first.
+//! Promises: a replica that applies a different command, or gets a different result, is detected at
+//! that command. The invariants check each new state once, on the first replica that reaches it.
 
 use super::invariants::{self, Step};
 use berth_model::change::Answer;
@@ -15,7 +14,7 @@ use berth_scheduler::fleet::format;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// A command's place: several of one entry share its index.
+/// The position of a command. Commands in one entry share its index.
 pub type Place = (u64, u32);
 
 /// One applied command.
@@ -29,7 +28,7 @@ pub struct Line {
     pub hash: u64,
 }
 
-/// See the module.
+/// The reference log. See the module documentation.
 #[derive(Default)]
 pub struct Truth {
     pub lines: BTreeMap<Place, Line>,
@@ -45,7 +44,7 @@ pub struct Truth {
     pub broken: Option<String>,
 }
 
-/// Shared by all replicas of a run, which is one thread.
+/// The oracle that all replicas of a run share. A run uses one thread.
 #[derive(Clone, Default)]
 pub struct Witness(Arc<Mutex<Truth>>);
 
@@ -62,7 +61,7 @@ impl Witness {
     }
 }
 
-/// The shipped state machine, watched.
+/// The production state machine, checked by the oracle.
 pub struct Witnessed {
     machine: SchedulerMachine,
     witness: Witness,

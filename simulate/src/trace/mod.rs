@@ -1,15 +1,17 @@
-//! Workloads that were seen in the world, read from files that the user names.
+//! Real workload traces, read from files that the user supplies.
 //!
 //! ```text
 //!  azure:FILE                      arrivals with lifetimes, no hosts
 //!  huawei:HOSTS,RACKS,REQUESTS     requests with NUMA widths and rules, hosts and racks
 //!  alibaba:NODES,PODS              requests with GPUs, hosts with GPUs
 //! ```
-//! Files are csv with a header, packed with gzip or not. Columns are found by name, so that their
-//! order does not matter and others may stand beside them.
 //!
-//! Promises: any file gives a trace or an error that names file, line and column. Does not: place
-//! anything, nor know any trace's contents.
+//! The files are CSV with a header, optionally compressed with gzip. Columns are found by name, so
+//! their order does not matter and extra columns are ignored.
+//!
+//! Promises: every file gives either a trace or an error with the file, line and column.
+//!
+//! Does not: place anything, or depend on the contents of a particular trace.
 
 pub mod alibaba;
 pub mod azure;

@@ -175,6 +175,7 @@ fn sums(payload: &[u8]) -> [u64; 2] {
     [plain, ordered]
 }
 
+/// The header of a frame.
 struct Header {
     kind: u8,
     flags: u8,

@@ -1,32 +1,34 @@
-//! A resumable channel over an unreliable byte pipe, for the port between a node and its guests.
+//! A resumable channel over an unreliable byte pipe, for the port between a node and a guest.
 //!
-//! The host's end of a virtio-serial port may vanish and come back at any byte; bytes in flight are
-//! then lost, or the tail of an old frame arrives first. [`Endpoint`] makes of such a pipe two
-//! ordered streams of messages that survive it. It is a pure state machine: bytes in, bytes out, no
-//! IO, no clock, no randomness.
+//! The host's end of a virtio-serial port can disconnect and reconnect at any byte. Bytes in flight
+//! are then lost, or the tail of an old frame arrives first. [`Endpoint`] turns such a pipe into
+//! two ordered message streams that survive this. It is a pure state machine: bytes in, bytes out,
+//! with no IO, clock or randomness.
 //!
 //! ```text
 //!  host                                             guest
-//!  reconnected(nonce) ── filler, Hello{nonce} ────►          any state: forget what is half said
-//!                    ◄── HelloReply{nonce} ───────          in step
-//!  in step           ◄── Data / Ack ─────────────►          in step
-//!                    ◄── Lost ───────────────────           out of step: only a Hello is heard
+//!  reconnected(nonce) ── filler, Hello{nonce} ────►          any state: discard partial frames
+//!                    ◄── HelloReply{nonce} ───────          in sync
+//!  in sync           ◄── Data / Ack ─────────────►          in sync
+//!                    ◄── Lost ───────────────────           out of sync: accepts only a Hello
 //! ```
 //!
-//! Promises, for two endpoints that both live on: every message arrives exactly once and in order,
-//! however often and wherever the pipe is cut. A message is acknowledged when the receiver took it
-//! with [`Endpoint::pop`], not when its bytes came. So when a host endpoint is lost with its
-//! process and a new one says Hello, the guest sends all that the old one had not taken (at least
-//! once, in order, from the oldest), and what the old host had said but not yet delivered is gone:
-//! the new one re-states it. An endpoint that is saved and restored elsewhere is the same one.
+//! Promises: while both endpoints exist, every message arrives exactly once and in order, however
+//! often the pipe is cut. A message is acknowledged when the receiver takes it with
+//! [`Endpoint::pop`], not when its bytes arrive. If a host endpoint is lost with its process and a
+//! new one sends Hello, the guest resends everything that the old one had not taken (at least once,
+//! in order, from the oldest). Undelivered messages of the old host endpoint are lost, and the new
+//! one sends its state again. An endpoint that is saved and restored elsewhere counts as the same
+//! endpoint.
 //!
-//! Bounds: each direction holds at most its window of messages that were sent and not yet taken;
-//! [`Full`] is the sender's back-pressure, and a peer that ignores the window is out of step.
-//! Nothing that a peer sends makes an endpoint hold more than the window and two frames.
+//! Bounds: each direction holds at most one window of unacknowledged messages. [`Full`] is the
+//! sender's back-pressure, and a peer that ignores the window is out of sync. No input makes an
+//! endpoint hold more than the window and two frames.
 //!
-//! Does not: encrypt, or tell an honest peer from a hostile one that speaks the protocol. Filler
-//! before a Hello is as long as the largest frame, so that a frame which was cut short swallows
-//! filler and never the Hello; what a cut frame carried is skipped whole and never read as frames.
+//! Does not: encrypt, or detect a hostile peer that follows the protocol.
+//!
+//! The filler before a Hello is as long as the largest frame, so a truncated frame consumes filler
+//! and never the Hello. The payload of a truncated frame is skipped and never parsed as frames.
 
 mod endpoint;
 mod error;

@@ -1,9 +1,9 @@
-//! Encoding of our own types: bincode in its standard configuration, with limits.
+//! The encoding of berth's own types: bincode in its standard configuration, with limits.
 //!
-//! Promises: what is decoded was wholly consumed; input over the caller's limit is refused before
-//! it is looked at; a length prefix that lies cannot make us allocate much more than the input is
-//! long.
-//! Does not: carry a version. What is stored goes into an [`crate::envelope`], a link opens with a
+//! Promises: decoding consumes the whole input. Input over the caller's limit is rejected before it
+//! is parsed. A false length prefix cannot cause an allocation much larger than the input.
+//!
+//! Does not: carry a version. Stored data goes into an [`crate::envelope`], and a link opens with a
 //! [`crate::hello`].
 
 mod input;

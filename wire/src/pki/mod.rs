@@ -1,9 +1,10 @@
-//! The certificate authority of a cell.
+//! The certificate authority (CA) of a cell.
 //!
-//! Promises: every certificate names one identity as a URI, plus the DNS names and addresses that
-//! other programs (curl, Prometheus) check; keys are readable by their owner alone; an authority is
-//! never overwritten; `rotation` replaces one without an outage. Does not: know what was revoked (the
-//! cell does).
+//! Promises: every certificate has one identity as a URI, plus the DNS names and addresses that
+//! other programs (curl, Prometheus) verify. Keys are readable only by their owner. An existing CA
+//! is never overwritten. `rotation` replaces a CA without an outage.
+//!
+//! Does not: track revocations; the cell does.
 
 pub(crate) mod files;
 mod renewal;

@@ -1,5 +1,4 @@
-//! A new authority in place of an old one, without a moment in which two processes of the cell
-//! do not trust each other.
+//! Replaces the CA without a moment in which two processes of the cell distrust each other.
 //!
 //! ```text
 //!              ca.pem       new certificates are signed by     and carry
@@ -7,11 +6,13 @@
 //!  begin       old, new     new                                new, signed by old
 //!  finish      new          new
 //! ```
-//! Who trusts the old authority alone follows the chain that a new certificate carries; who has the
-//! new `ca.pem` trusts both. So between the two steps files may reach the processes in any order.
 //!
-//! Promises: cut off at any point, `begin` and `finish` can be asked for again. Each file is replaced
-//! whole, and the key last: until then the old authority goes on.
+//! A process that trusts only the old CA follows the cross-signed chain in a new certificate. A
+//! process with the new `ca.pem` trusts both CAs. Between the two steps, files can therefore be
+//! distributed in any order.
+//!
+//! Promises: `begin` and `finish` can be repeated after an interruption at any point. Each file is
+//! replaced atomically, and the key last. Until then the old CA stays in use.
 
 use super::{
     Authority, CERTIFICATE_FILE, CROSS_FILE, KEY_FILE, PkiError, authority_params, certificates,

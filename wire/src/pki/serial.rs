@@ -1,6 +1,6 @@
-//! Serial numbers of certificates. They say when a certificate was issued, to the millisecond:
-//! whatever its holder had before some moment can be revoked by that moment, and what they are given
-//! a moment later is good.
+//! Certificate serial numbers, which encode the time of issue in milliseconds. A revocation can
+//! therefore cover all of a subject's certificates issued before some time, while later ones stay
+//! valid.
 //!
 //! ```text
 //!  1 │ milliseconds since 1970, 7 bytes │ random, 8 bytes

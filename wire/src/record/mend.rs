@@ -1,16 +1,20 @@
-//! Finds the next record behind a write that was begun, failed and was begun again.
+//! Finds the next record after a write that failed partway and was repeated.
 //!
-//! A hypervisor appends to the log what the guest writes. On a full disk a write may get part of
-//! its bytes into the file and fail; once there is room the hypervisor repeats all of it:
+//! The hypervisor appends the guest's output to the log. On a full disk, a write can store some of
+//! its bytes and then fail. Once there is space, the hypervisor repeats the whole write:
+//!
 //! ```text
 //! written  ……|RRRRRR|SSSSSSSS|……          R, S records; the write began at q and was torn at p
 //!              q^         ^p
-//! found    ……|RRRRRR|SSSSSRRRR|SSSSSSSS|……     what lies between q and p is there twice
+//! found    ……|RRRRRR|SSSSSRRRR|SSSSSSSS|……     the bytes between q and p appear twice
 //! ```
-//! Promises: gives only whole records with the expected number and a right checksum; looks at a
-//! bounded window and does bounded work, whatever the guest wrote.
-//! Does not: mend two writes torn within one record or two neighbours, nor a record inside whose first
-//! [`HEADER`] bytes a write both began and was torn. That is damage, and is said.
+//!
+//! Promises: it returns only complete records with the expected sequence number and a valid
+//! checksum. It reads a bounded window and does bounded work, whatever the guest wrote.
+//!
+//! Does not: repair two torn writes within one record or two adjacent records, or a write that both
+//! started and was torn within the first [`HEADER`] bytes of a record. These cases are reported as
+//! damage.
 
 use super::{HEADER, Header, MAGIC, PAYLOAD_MAX};
 
@@ -22,6 +26,7 @@ const WINDOW: usize = REPEATED_MAX + 2 * (HEADER + PAYLOAD_MAX);
 /// like what is sought.
 const CHECKED_MAX: usize = 8 << 20;
 
+/// The result of a repair attempt.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Mended {
     /// The record lies whole behind so many bytes that are there twice.

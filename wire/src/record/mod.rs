@@ -1,18 +1,20 @@
-//! Records of a container's output log: what the agent writes to its log port, what readers of the
-//! file find.
+//! The record format of a container's output log. The guest agent writes records to its log port,
+//! and readers parse them from the file.
 //!
 //! ```text
 //! magic u32 | stream u8 | 0 u8 x3 | length u32 | sequence u64 | time_ns u64 | crc32 u32 | payload
 //! ```
-//! All little-endian; the checksum covers everything after the magic but itself. Sequence numbers
-//! rise by one over all streams of a log, so a hole shows.
 //!
-//! Promises: a [`RecordReader`] may start at any border of records; a torn tail (the VM died, or
-//! the file still grows) is not an error but simply not yet a record; a write that a full disk tore
-//! and that was repeated later costs no byte and doubles none; whatever else is no record ends the
-//! log with an error that says where and why, for the guest is not trusted. It never panics and
-//! holds a few records at most beside what was pushed last. Does not: resynchronise behind other
-//! damage, know what a payload means, or do IO.
+//! All fields are little-endian. The checksum covers everything after the magic except itself.
+//! Sequence numbers increase by one across all streams of a log, so gaps are detectable.
+//!
+//! Promises: a [`RecordReader`] can start at any record boundary. A torn tail (the VM died, or the
+//! file is still growing) is an incomplete record, not an error. A write that was torn by a full
+//! disk and repeated later loses no bytes and duplicates none. Any other invalid data ends the log
+//! with an error that gives the position and the reason, because the guest is untrusted. The reader
+//! never panics, and buffers at most a few records plus the last input.
+//!
+//! Does not: resynchronise after other damage, interpret payloads, or do IO.
 
 mod mend;
 
@@ -272,7 +274,7 @@ impl Damage {
     }
 }
 
-/// What stands before a payload.
+/// The header before a payload.
 #[derive(Clone, Copy)]
 struct Header {
     bytes: [u8; HEADER],

@@ -1,8 +1,9 @@
-//! Certificates that count no longer, though their time is not over.
+//! Certificates that were revoked before their expiry.
 //!
-//! Promises: whoever shows one fails in the handshake, at every listener and at every server that is
-//! dialled; a link that is open already ends at its next read. Does not: know them by itself. The
-//! cell's state does, and each process is told.
+//! Promises: a revoked certificate fails the handshake in both directions. An open link ends at its
+//! next read.
+//!
+//! Does not: discover revocations. They are in the cell's state and are sent to each process.
 
 use crate::identity::Peer;
 use std::collections::BTreeMap;
@@ -20,7 +21,7 @@ pub(super) fn is_revoked(revoked: &Revoked, peer: &Peer) -> bool {
             .is_some_and(|until| peer.issued_at_ms <= *until)
 }
 
-/// What a link knows of the certificate at its other end.
+/// Lets a link check whether its peer's certificate has been revoked.
 #[derive(Debug)]
 pub(crate) struct Standing {
     pub peer: Peer,

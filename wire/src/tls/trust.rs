@@ -1,8 +1,7 @@
-//! Trust without an identity: for clients that show a token, or nothing yet.
+//! Server verification for clients without a certificate, which present a token or nothing.
 //!
-//! Promises: a server is held against the cell's authority and must be a scheduler, as with a
-//! certificate of one's own. A [`Pin`] names an authority by its digest, for machines that have none of
-//! its files yet.
+//! Promises: the server is verified against the cell's CA and must be a scheduler, as with mutual
+//! TLS. A [`Pin`] identifies a CA by its digest, for machines that do not have its files yet.
 
 use super::verifier::{Clients, PeerVerifier};
 use super::{Role, TlsError, read_certificates};
@@ -95,6 +94,7 @@ impl Trust {
     }
 }
 
+/// Accepts any server certificate. Used only for the request whose response is checked by a pin.
 #[derive(Debug)]
 struct Anybody(WebPkiSupportedAlgorithms);
 

@@ -1,4 +1,4 @@
-//! Holds a peer's certificate against the cell's authority, and its identity against who is expected.
+//! Verifies a peer's certificate against the cell's CA, and its identity against the expected one.
 
 use super::revoked::{Revoked, is_revoked};
 use crate::identity::{Peer, Role};
@@ -24,7 +24,7 @@ pub struct PeerVerifier {
     pub revoked: watch::Receiver<Arc<Revoked>>,
 }
 
-/// Who may connect to a server.
+/// Verifies the certificates of a server's clients.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Clients {
     /// Those alone that show a certificate.

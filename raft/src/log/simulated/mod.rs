@@ -1,18 +1,19 @@
-//! A disk in memory that raft-engine runs on, and that does what disks do.
+//! An in-memory disk for raft-engine, with the failure modes of a real disk.
 //!
 //! ```text
 //!   write ─► what programs read ── sync ─► what a power cut leaves
 //!                    └── not synced: lost, or torn, or there in any order ──┘
 //! ```
 //!
-//! Promises: the same seed and the same calls give the same disk. A power cut keeps all that was
-//! synced; of the rest it keeps any choice of sectors, each as it was at some moment. Names change in
-//! their order, as in a journal, and are safe after the next sync of any file: raft-engine syncs its
-//! directory right after it, past this trait.
-//! Does not: reorder names, lose what was synced unless it is told to flip bits.
+//! Promises: the same seed and the same calls give the same disk. A power cut keeps all synced
+//! data. Of the rest it keeps an arbitrary set of sectors, each as it was at some moment. Directory
+//! changes persist in order, as in a journal, and are durable after the next sync of any file. That
+//! models raft-engine, which syncs its directory right afterwards without going through this trait.
 //!
-//! raft-engine looks for the names of its files in a real directory, so there is an empty file in one
-//! for each whose name begins at the root. Snapshots have other names, and nothing but this disk.
+//! Does not: reorder directory changes, or lose synced data unless it is told to flip bits.
+//!
+//! raft-engine lists its files in a real directory, so an empty real file exists for each file with
+//! an absolute path. Snapshots have other paths and exist only on this disk.
 
 mod files;
 
@@ -33,6 +34,7 @@ pub struct SimulatedDisk {
     content: Arc<Mutex<Content>>,
 }
 
+/// The state that all clones of a disk share.
 struct Content {
     names: BTreeMap<PathBuf, u64>,
     files: BTreeMap<u64, Bytes>,
@@ -57,6 +59,7 @@ struct Bytes {
     changes: Vec<Change>,
 }
 
+/// A change of a file that is not synced yet.
 enum Change {
     Length(usize),
     Write { at: usize, bytes: Vec<u8> },
@@ -68,7 +71,7 @@ enum Naming {
     Gone(PathBuf),
 }
 
-/// How much of what was not synced a power cut leaves.
+/// How much unsynced data survives a power cut.
 #[derive(Clone, Copy)]
 enum Leaves {
     Nothing,

@@ -1,5 +1,5 @@
-//! The dispatcher's shell around [`Detector`]: it knows who is heard, tells witnesses, proposes, and runs fence
-//! commands.
+//! Runs the [`Detector`] inside the dispatcher: feeds it heartbeats, sends watch lists to
+//! witnesses, proposes its commands and runs fence commands.
 
 use super::super::clock::Ticker;
 use super::super::fence_command;
@@ -23,6 +23,7 @@ pub(in crate::actor) struct Sighted {
     pub sightings: Vec<Sighting>,
 }
 
+/// The dispatcher's state for failure detection.
 pub(super) struct Detecting {
     detector: Detector,
     commands: FenceCommands,
@@ -139,7 +140,10 @@ impl Dispatcher {
             match fence_command::run(&words, &host).await {
                 Ok(()) => declare.await,
                 Err(error) => {
-                    tracing::error!(host, incident, %error, "the fence command failed to power off the host");
+                    tracing::error!(
+                        host, incident, %error,
+                        "the fence command failed to power off the host"
+                    );
                     metrics.fence_commands_failed.inc();
                 }
             }

@@ -1,10 +1,12 @@
-//! Who has a session, who is silent, and whose assignment or networks changed. One actor; it leads nothing
-//! itself: it admits sessions while this replica reigns and ends them all when it does not.
+//! The actor that tracks node sessions, unresponsive hosts, and changes of assignments and
+//! networks. It admits sessions while this replica is the leader and closes them all otherwise.
 //!
-//! Promises: one session a host, the newest. A host that was not heard for the full time is
-//! recorded as silent; after an election everyone has the full time again. A changed assignment
-//! reaches its session even if the session's mailbox was full at the time.
-//! Does not: send or receive bytes; sessions do. What follows from a silence is in `detecting`.
+//! Promises: each host has one session, the newest. A host that sends nothing for the full timeout
+//! is recorded as unresponsive. An election restarts the timeout for all hosts. A changed
+//! assignment reaches its session even if the session's mailbox was full.
+//!
+//! Does not: send or receive bytes (sessions do), or react to an unresponsive host (see
+//! `detecting`).
 
 mod detecting;
 
@@ -73,6 +75,7 @@ pub(super) struct Dispatcher {
     _guard: EndsTheProcess,
 }
 
+/// The dispatcher's record of one node session.
 struct Session {
     number: u64,
     address: Addr<NodeSession>,
@@ -84,24 +87,25 @@ pub(super) struct Admit {
     pub address: Addr<NodeSession>,
 }
 
+/// The response to a node's request for a session.
 pub(super) enum Admission {
     Admitted { number: u64, reign_began: Instant },
     Redirected { leader: Option<ReplicaId> },
 }
 
-/// Something came from the node.
+/// A message arrived from the node.
 pub(super) struct Heard {
     pub host: HostId,
     pub number: u64,
 }
 
-/// A session is over.
+/// A session has ended.
 pub(super) struct Ended {
     pub host: HostId,
     pub number: u64,
 }
 
-/// This scheduler stops.
+/// Stops the dispatcher when the scheduler shuts down.
 pub(super) struct Dissolve;
 
 impl Message for Admit {

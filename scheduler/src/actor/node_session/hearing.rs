@@ -1,4 +1,5 @@
-//! What a node says, and how its reports and changed facts get to the log: one command of each at a time.
+//! Inbound messages of a node. Reports and changed host facts are proposed to the log, with at most
+//! one command of each kind in flight.
 
 use super::{NodeSession, State};
 use crate::actor::clock;
@@ -31,7 +32,10 @@ impl NodeSession {
             }
             FromNode::Report(report) => {
                 if self.reports.len() == REPORTS_MAX {
-                    tracing::warn!(host = %self.host, "node sends reports faster than the log commits them");
+                    tracing::warn!(
+                        host = %self.host,
+                        "node sends reports faster than the log commits them"
+                    );
                     return self.end("broken", context);
                 }
                 self.reports.push_back(report);

@@ -1,19 +1,22 @@
-//! One node's session with the leader: registers the host, sends it its assignment, takes its
-//! reports to the log.
+//! One node's session with the leader. It registers the host, sends the assignment and proposes the
+//! node's reports.
 //!
 //! ```text
 //!  Admit ─► admitted? ─► HostSeen in the log ─► Welcome, whole assignment ─► updates, reports …
 //!    └─ no: Redirect, end      └─ rejected: Refused, end
 //! ```
 //!
-//! Admission, registration and the link stand here; what the node is told is in `telling`, what it says in
-//! `hearing`.
+//! This file has admission, registration and the link. Outbound messages are in `telling`, inbound
+//! messages in `hearing`.
 //!
-//! Promises: a report is acknowledged only when it is committed, in order, one `Observe`
-//! outstanding, and one `HostSeen`, however often the node says what it is. Updates build on what was sent
-//! last: the link keeps order, and a node that cannot follow says so and gets the whole. The networks of an
-//! assignment are told before it. Does not: outlive its link; the node dials again, sends its unacknowledged
-//! reports again and gets the whole again.
+//! Promises: reports are acknowledged in order, and only after they are committed. At most one
+//! `Observe` and one `HostSeen` are in flight, however often the node sends its facts. Each update
+//! is relative to the previous one. The link preserves order, and a node that cannot apply an
+//! update requests the full assignment. The networks of an assignment are sent before the
+//! assignment.
+//!
+//! Does not: outlive its link. The node reconnects, resends its unacknowledged reports and receives
+//! the full assignment.
 
 mod hearing;
 mod telling;
@@ -48,7 +51,7 @@ const OUTBOX: usize = 64;
 /// Longest time that one message may take to the socket.
 const SEND_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What a session works with.
+/// The dependencies of a session.
 #[derive(Clone)]
 pub(super) struct Surroundings {
     pub published: Published,
@@ -88,7 +91,7 @@ pub(super) struct NodeSession {
     kept: u64,
 }
 
-/// How far the session has come.
+/// The phase of a session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
     Registering,
@@ -104,10 +107,10 @@ pub(super) enum Refresh {
     Directory,
 }
 
-/// All that the node is to watch from now on.
+/// Replaces the list of leases that the node watches.
 pub(super) struct Witness(pub Vec<Watched>);
 
-/// The dispatcher ends the session.
+/// Sent by the dispatcher to end the session.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum End {
     /// The node dialled again.
@@ -222,7 +225,10 @@ impl NodeSession {
 
     fn send(&mut self, message: FromScheduler, context: &mut Context<Self>) {
         if self.outbox.try_send(message).is_err() {
-            tracing::warn!(host = %self.host, "node is not reading its messages: the send queue is full");
+            tracing::warn!(
+                host = %self.host,
+                "node is not reading its messages: the send queue is full"
+            );
             self.end("broken", context);
         }
     }

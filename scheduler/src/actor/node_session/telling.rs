@@ -1,4 +1,5 @@
-//! What a node is told, each when it has changed: schedulers, leases to watch, networks, its assignment.
+//! Outbound messages to a node, each sent when it changes: the scheduler list, the leases to watch,
+//! networks and the assignment.
 
 use super::{NodeSession, State};
 use crate::assignment::assignment_for;

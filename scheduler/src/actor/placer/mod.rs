@@ -1,12 +1,14 @@
-//! Where placement requests come in, and the way to the desks that decide them.
+//! The entry point for placement requests. It passes them to the placement workers.
 //!
 //! ```text
-//!  Scheduler::place ─► slots ─► one of the desks' inboxes ─► desk (its own thread) ─► answer
+//!  Scheduler::place ─► slots ─► one of the workers' inboxes ─► worker (its own thread) ─► answer
 //! ```
 //!
-//! Promises: what is under way on this replica is bounded in items; past the bound a request is
-//! refused at once. A request is answered by its deadline, or a moment later if the thread is
-//! busy. Does not: decide; [`crate::planner::placing`] does, and [`run`] carries it out.
+//! Promises: the number of items in flight on this replica is bounded, and a request beyond the
+//! bound is refused immediately. A request gets its response by its deadline, or slightly later if
+//! the thread is busy.
+//!
+//! Does not: decide. [`crate::planner::placing`] decides, and [`run`] carries out the result.
 
 mod run;
 
@@ -57,7 +59,7 @@ pub(super) struct Placers {
     slots: Slots,
 }
 
-/// A request on its way to a desk.
+/// A request that is queued for a placement worker.
 #[derive(Debug)]
 pub(super) struct Arrived {
     wanted: Wanted,
@@ -66,7 +68,7 @@ pub(super) struct Arrived {
     reply: Reply,
 }
 
-/// Where an answer goes; the request counts as under way until this is dropped.
+/// The response channel of a request. The request counts as in flight until this is dropped.
 #[derive(Debug)]
 pub(super) struct Reply {
     answer: oneshot::Sender<Result<PlaceAnswer, PlaceTrouble>>,
@@ -75,13 +77,14 @@ pub(super) struct Reply {
     _slots: Taken,
 }
 
-/// Items under way on this replica.
+/// Limits the items in flight on this replica.
 #[derive(Clone, Debug)]
 struct Slots {
     taken: Arc<AtomicUsize>,
     limit: usize,
 }
 
+/// Counts the items of one request as in flight until it is dropped.
 #[derive(Debug)]
 struct Taken {
     slots: Arc<AtomicUsize>,

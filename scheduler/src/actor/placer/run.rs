@@ -1,5 +1,5 @@
-//! One desk's loop: what came in, what was settled and what was explained goes to the desk, and
-//! what the desk wants done is done. Runs on a thread of its own.
+//! The loop of one placement worker, on its own thread. It passes new requests, command outcomes
+//! and finished explanations to the worker, and carries out the worker's output.
 
 use super::super::EndsTheProcess;
 use super::super::clock::{self, Ticker, millis};
@@ -53,7 +53,7 @@ pub(in crate::actor) struct Around {
     pub metrics: SchedulerMetrics,
 }
 
-/// What the loop waited for.
+/// An event that wakes the loop.
 enum Event {
     Arrived(Arrived),
     Settled(u64, Outcome),

@@ -23,7 +23,7 @@ pub enum Disks<'a> {
     At(&'a [DatastoreId]),
 }
 
-/// A disk that is to be made, and the datastores that could take it on their own.
+/// A disk to create, and the datastores that could hold it by itself.
 struct Part {
     /// `None` is the delta.
     position: Option<usize>,
@@ -31,8 +31,8 @@ struct Part {
     candidates: Vec<DatastoreId>,
 }
 
-/// What is asked of the datastore of one disk. A label `class` is also held by the datastore's
-/// class, so that a request can ask for it.
+/// The constraints on the datastore of one disk. A datastore's class also counts as its label
+/// `class`, so that a request can select by it.
 struct Asked<'a> {
     name: &'a str,
     size: Bytes,
@@ -41,7 +41,7 @@ struct Asked<'a> {
     fixed: Option<DatastoreId>,
 }
 
-/// Datastores for the delta, if it is to be made, and for the other disks.
+/// The datastores for the delta disk, if it is to be created, and for the other disks.
 pub type Chosen = (Option<DatastoreId>, Vec<DatastoreId>);
 
 impl Fleet {
@@ -197,6 +197,7 @@ fn sort_out(parts: &[Part], taken: &[DatastoreId], disks: usize) -> Chosen {
     (delta, others)
 }
 
+/// The state of the backtracking search.
 struct Search<'a> {
     /// Largest first.
     parts: &'a [Part],

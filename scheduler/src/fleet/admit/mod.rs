@@ -1,10 +1,14 @@
-//! Whether a host may take a container VM: the filters, one list for planner and apply.
+//! The placement filters: whether a host may take a container VM. The planner and apply share one
+//! list.
 //!
-//! What placement asks before it proposes, apply asks again before it believes: the same list over
-//! the fleet of that moment. Promises: what passes here raises no charge above capacity less the
-//! reserve, times overcommit, nor above a quota, and breaks no required rule. Does not: prefer
-//! anything; that is the score's work in `placement`. Nor prove that a lost host's container VMs
-//! would find a place: of the cluster's admission policy only what is cheap is asked here.
+//! Placement runs the filters before it proposes. Apply runs them again on the current fleet.
+//!
+//! Promises: an admitted placement exceeds no quota, violates no required rule, and keeps each
+//! allocation within (capacity minus reserve) times overcommit.
+//!
+//! Does not: rank hosts; the scores in `placement` do. It also does not prove that the container
+//! VMs of a lost host could restart: only the cheap parts of the cluster's admission policy are
+//! checked here.
 
 mod capacity;
 mod demand;
@@ -25,7 +29,7 @@ use berth_model::{
 };
 use std::collections::BTreeSet;
 
-/// What is asked of a host.
+/// The request that the filters check against a host.
 #[derive(Clone, Copy, Debug)]
 pub struct Wish<'a> {
     /// Whose quota counts.
@@ -55,7 +59,7 @@ pub enum Delta {
     Placed(DatastoreId),
 }
 
-/// What of a host's cpu and memory counts as free.
+/// Selects which of a host's CPU and memory counts as free.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Load {
     /// What nothing placed there holds.
@@ -64,7 +68,7 @@ pub enum Load {
     Ever,
 }
 
-/// One reason to refuse a host; the `Ok` of all of them admits it.
+/// One check that can refuse a host. A host is admitted if all filters return `Ok`.
 pub type Filter = fn(&Fleet, &Host, &Wish<'_>) -> Result<(), Refusal>;
 
 /// In the order of `model::Filter::ALL`: a host is counted under the first that refuses it.

@@ -1,9 +1,9 @@
-//! The brake: where many hosts fall silent at once, the fault is more likely the network's or the schedulers' own,
-//! and to start all that they run a second time would make it worse.
+//! The brake, a circuit breaker for HA. If many hosts become unresponsive at once, the network or
+//! the schedulers are the likelier cause, and restarting all their VMs would make things worse.
 //!
-//! Promises: it holds from the command that makes them too many, which is seconds before any of them can be found
-//! dead; one host alone never sets it off. It lets go when no more are silent than would set it off, or when an
-//! operator says so.
+//! Promises: the brake engages with the command that crosses the threshold, seconds before any of
+//! the hosts can be declared dead. A single host never engages it. It releases when the number of
+//! unresponsive hosts is back within the threshold, or on an operator's command.
 
 use super::super::{At, Fleet};
 use super::put;

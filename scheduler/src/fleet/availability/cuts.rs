@@ -1,14 +1,20 @@
-//! Cuts: a host keeps its session, and has lost a datastore on which disks of its runs lie.
+//! Datastore loss: a host still has its session, but has lost a datastore that holds disks of its
+//! runs.
 //!
 //! ```text
 //!  HostSeen ─► incident ── JudgeHost: others saw its lease there end ── FenceHost ── ConfirmFence ─► …
 //! ```
-//! The host's word opens the incident, and moves nothing. What does is the end of its lease on that datastore: a
-//! witness can only say so after it has itself read there for a whole lease, so nothing moves while all have lost
-//! the datastore, nor because it comes back to one host a little later than to the others.
 //!
-//! Promises: a host has the incident of a cut or that of a silence, never both; a cut lasts while a run on the
-//! host lacks a disk. Does not: count towards the brake; the host is heard, and others vouch for the datastore.
+//! The host's report opens the incident but moves nothing. VMs move only after the host's lease on
+//! that datastore has expired. A witness reports an expiry only after it has itself read the
+//! datastore for a full lease period. So nothing moves while all hosts have lost the datastore, or
+//! when it returns to one host slightly later than to the others.
+//!
+//! Promises: a host has an incident for a datastore loss or for being unresponsive, never both. The
+//! incident lasts while a run on the host lacks a disk.
+//!
+//! Does not: count towards the brake, because the host responds and other hosts confirm that the
+//! datastore works.
 
 use super::super::mounts::datastores_of_vm;
 use super::super::{At, Fleet};

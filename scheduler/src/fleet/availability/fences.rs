@@ -1,5 +1,8 @@
-//! Fences: runs on a host that is silent, or has lost their datastore, are ordered to end, and are taken to have once
-//! there is a proof. And leftovers: deltas that were replaced or copied, until a host has deleted them.
+//! Fences and orphaned disks.
+//!
+//! Runs on a host that is unresponsive or has lost their datastore are ordered to end, and count as
+//! ended once there is a proof. A delta disk that was replaced or copied is tracked as orphaned
+//! until a host has deleted it.
 
 use super::super::admit::invalid;
 use super::super::indexes::assigned_host;

@@ -1,4 +1,4 @@
-//! Incidents: one begins when a host falls silent, and says what is found out about it.
+//! Incidents. One opens when a host becomes unresponsive, and records the diagnosis.
 
 use super::super::admit::invalid;
 use super::super::removal::is_connected;

@@ -1,4 +1,5 @@
-//! What the fleet does about hosts that fall silent, or lose a datastore.
+//! High availability in the fleet: the handling of hosts that are unresponsive or have lost a
+//! datastore.
 //!
 //! ```text
 //!  HostSilent ─► incident ── JudgeHost ─► finding ── FenceHost ─► Fenced ── ConfirmFence ─► Queued
@@ -6,20 +7,21 @@
 //!                                                                 Restarted ◄── Restarting ◄──┘
 //! ```
 //!
-//! | file | holds |
+//! | file | contents |
 //! |---|---|
-//! | `incidents` | one for each silence, and what is found out |
-//! | `cuts` | one for a connected host that has lost a datastore; fences and recovery are the same |
-//! | `brake` | too many at once move nothing |
-//! | `rescue` | whether a run could go on elsewhere |
-//! | `fences` | runs are ordered to end, and are proved to have |
+//! | `incidents` | one incident for each unresponsive period, with its diagnosis |
+//! | `cuts` | incidents of connected hosts that lost a datastore; same fences and recovery |
+//! | `brake` | the circuit breaker for many simultaneous failures |
+//! | `rescue` | whether a run could restart elsewhere |
+//! | `fences` | orders to end runs, and the proofs that they ended |
 //! | `reboots` | runs that a host reports as lost before they were fenced |
-//! | `recovery` | in which order they start again |
+//! | `recovery` | the restart order |
 //!
-//! Promises: a run keeps its host, its charge and its volumes until there is a proof that fits its promise
-//! (`an_exactly_one_waits_for_the_lease_where_its_disks_are`). A run that is fenced ends, also if its host returns.
-//! Nothing is fenced that has nowhere to go.
-//! Does not: count time or read leases; `detection` does, on the leader.
+//! Promises: a run keeps its host, its allocation and its volumes until there is a proof that
+//! satisfies its HA guarantee (`an_exactly_one_waits_for_the_lease_where_its_disks_are`). A fenced
+//! run ends even if its host returns. A run that could not restart anywhere is not fenced.
+//!
+//! Does not: run timers or read leases; `detection` does that on the leader.
 
 mod brake;
 mod cuts;
@@ -54,7 +56,7 @@ pub(super) struct Availability {
     changed: u64,
 }
 
-/// What snapshots hold.
+/// The part of the availability state that snapshots store.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Kept {
     policies: OrdMap<ClusterId, Arc<AvailabilityPolicy>>,
@@ -67,6 +69,7 @@ pub(super) struct Kept {
     fences_ordered: u64,
 }
 
+/// Indexes that are derived from the stored state.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Derived {
     /// Hosts that are silent, and their incidents.

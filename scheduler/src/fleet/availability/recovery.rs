@@ -1,11 +1,12 @@
-//! In which order container VMs start again that were lost with their hosts.
+//! The restart order of container VMs that were lost with their hosts.
 //!
-//! One that waits for its turn has ended and is due in ten minutes, as under a restart policy: clients see it as
-//! restarting, and can stop it. Its turn brings that time forward.
+//! A queued container VM has exited and is due in ten minutes, as under a restart policy. Clients
+//! see it as restarting and can stop it. When its turn comes, the due time moves forward.
 //!
-//! Promises: in a cluster, none has its turn while one of a higher priority starts, nor before what it names is
-//! ready, nor beyond the cluster's limits. One that finds no place, or waits to be tried again, holds nobody up.
-//! One that finds a disk locked is tried until it is free.
+//! Promises: within a cluster, a container VM waits while one of higher priority is starting, until
+//! its dependencies are ready, and while the cluster's limits are reached. One that cannot be
+//! placed or waits for a retry does not block others. A start that finds a disk locked is retried
+//! until the disk is free.
 
 use super::super::mounts::datastores_of_vm;
 use super::super::removal::is_connected;
@@ -27,7 +28,7 @@ const RETRY_MS_MAX: u64 = 5000;
 /// The node has tried for seconds by then, and the lock may go at any moment.
 const RETRY_LOCKED_MS: u64 = 250;
 
-/// Restarts that are under way.
+/// Counts the restarts in progress.
 #[derive(Default)]
 struct Starts {
     /// How many, and the highest priority among them.

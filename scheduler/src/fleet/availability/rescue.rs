@@ -1,4 +1,4 @@
-//! Whether a run on a host with an incident may be ended there, and could go on elsewhere.
+//! Whether a run on a host with an incident may be fenced, and whether it could restart elsewhere.
 
 use super::super::Fleet;
 use super::super::admit::Wish;

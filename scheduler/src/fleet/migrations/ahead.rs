@@ -1,4 +1,5 @@
-//! Moves on copies of a fleet, for those who plan them. As in `foresee`, such a copy is made to be asked.
+//! Applies moves to copies of a fleet, for the migration planner. As in `foresee`, such a copy is
+//! only queried.
 
 use super::super::rules::Way;
 use super::super::{At, Fleet};

@@ -24,7 +24,7 @@ use berth_model::{
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// A move that was admitted, and the room that it needs.
+/// An admitted move and the capacity that it needs.
 pub(super) struct Passage {
     pub traveller: Traveller,
     pub manner: Manner,
@@ -32,7 +32,7 @@ pub(super) struct Passage {
     pub copies: Copies,
 }
 
-/// What only so many migrations pass at a time.
+/// A resource that only a limited number of migrations may use at a time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Gate {
     Host(HostId),

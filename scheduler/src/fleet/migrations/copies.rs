@@ -17,7 +17,7 @@ use berth_model::{
 };
 use std::collections::BTreeMap;
 
-/// What of one container VM has to be copied for one host.
+/// The disks of one container VM that must be copied for one target host.
 #[derive(Clone, Debug)]
 pub(crate) struct Luggage {
     /// With the sizes of those that are copied, and no datastore for them.
@@ -27,7 +27,7 @@ pub(crate) struct Luggage {
     volumes: Vec<(usize, VolumeId)>,
 }
 
-/// Where that goes, and what it takes there.
+/// The destinations of those copies, and the space that they need there.
 #[derive(Debug, Default)]
 pub(super) struct Stowage {
     pub copies: Copies,
@@ -53,8 +53,8 @@ impl Fleet {
         let stays = |id, why: String| self.disk_stays(host, id, why);
         let (mut demand, delta) = (one.demand.clone(), is_beyond(&one.delta));
         if delta && demand.datastore.is_some() {
-            let why = "the container is pinned to that datastore; recreate it without the pin, or stop \
-                 it";
+            let why = "the container is pinned to that datastore; recreate it without the pin, or \
+                       stop it";
             return Err(stays(one.delta, why.to_owned()));
         }
         if delta && self.awaits_clearing(host, one.vm.id) {

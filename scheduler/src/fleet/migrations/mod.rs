@@ -1,4 +1,4 @@
-//! Container VMs on their way to another host, and hosts that are being emptied.
+//! Migrations of container VMs, and host drains.
 //!
 //! ```text
 //!  Migrate ─► open, room held on the target ─┬─ live: VmMoved ─────────────────────► moved
@@ -7,9 +7,12 @@
 //!               └─ CancelMigration, a stop, a silent host ─► live: to be given up; cold: cancelled
 //! ```
 //!
-//! Promises: until a migration has ended, its container VM is charged on the source and a reservation holds as
-//! much on the target; rules count it on both, quotas once. Only its two nodes decide a live one, and no order to
-//! end the run reaches either before they have. Does not: choose what moves, nor where; `mobility` does.
+//! Promises: until a migration ends, its container VM is allocated on the source and a reservation
+//! holds the same amount on the target. Rules count it on both hosts, and quotas count it once.
+//! Only the two nodes decide the outcome of a live migration, and neither receives an order to end
+//! the run before they have.
+//!
+//! Does not: choose container VMs or targets; `mobility` does.
 
 mod ahead;
 mod begin;

@@ -1,8 +1,10 @@
-//! What is asked of one container VM that is to move, by apply and by those who plan: whether it may leave, who
-//! must come with it, and whether a host takes it.
+//! Checks on a migration candidate, shared by apply and the planner: whether it may leave its host,
+//! which container VMs must move with it, and whether a target admits it.
 //!
-//! Promises: a host is asked by the filters of every placement, on a fleet in which those who move do not count
-//! where they are. Does not: give their room back there; they need it until they have arrived.
+//! Promises: a target is checked with the ordinary placement filters, on a fleet in which the
+//! candidates do not count at their source.
+//!
+//! Does not: free their capacity on the source, which they need until they have arrived.
 
 use super::super::Fleet;
 use super::super::admit::{Load, Wish};
@@ -21,7 +23,7 @@ use berth_model::{
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-/// One that is on a host.
+/// A container VM on a host that is considered for migration.
 #[derive(Clone, Debug)]
 pub(crate) struct Traveller {
     pub vm: Arc<ContainerVm>,

@@ -1,11 +1,11 @@
-//! The rules themselves, found by the labels that they ask for.
+//! The placement rules, indexed by the labels that they select.
 //!
-//! Promises: [`RuleBook::matched`] gives exactly the rules that asking each one would give (held
-//! by a property test), in the order of their ids; its cost grows with the labels of the request
-//! and the rules that share a label with it, not with all rules.
+//! Promises: [`RuleBook::matched`] returns exactly the rules that testing each rule would return,
+//! in id order (a property test checks this). Its cost grows with the labels of the request and the
+//! rules that share a label with it, not with the total number of rules.
 //!
-//! Each selector is filed under one of its terms: under the values of an `In`, else under the name
-//! of an `Exists` (a rule's `each` is one), else with those that must be asked every time.
+//! Each selector is indexed under one of its terms: the values of an `In`, otherwise the name of an
+//! `Exists` (a rule's `each` is one), otherwise in a list that is tested for every request.
 
 use super::group::Counted;
 use super::{GroupKey, RuleId};
@@ -17,7 +17,7 @@ use std::sync::Arc;
 
 type Labels = BTreeMap<String, String>;
 
-/// The rules that speak of one request.
+/// The rules that match one request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Matched {
     /// In the order of their ids, as those that follow.
@@ -38,7 +38,7 @@ impl Matched {
     }
 }
 
-/// One rule that speaks of a request, and as what.
+/// One rule that matches a request, and the role in which it matches.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Spoken {
     pub rule: Arc<Rule>,
@@ -108,6 +108,7 @@ fn peers_of(kind: &RuleKind) -> Option<&Selector> {
     }
 }
 
+/// All rules, indexed by label.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(in super::super) struct RuleBook {
     pub rules: OrdMap<RuleId, Arc<Rule>>,
@@ -122,7 +123,7 @@ struct Shelf {
     rest: OrdSet<RuleId>,
 }
 
-/// Where a selector is filed.
+/// The index entry under which a selector is stored.
 enum Filed<'a> {
     Values(&'a str, &'a BTreeSet<String>),
     Name(&'a str),

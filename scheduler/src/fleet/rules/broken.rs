@@ -13,7 +13,7 @@ use berth_model::{
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// One that takes room on a host or datastore.
+/// A container VM or reservation that is allocated on a host or datastore.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Placed {
     ContainerVm(ContainerId),
@@ -33,7 +33,7 @@ pub struct Broken {
     pub who: Vec<Placed>,
 }
 
-/// One that a rule speaks of, where it stands.
+/// A subject that a rule matches, with its position.
 struct Standing {
     who: Placed,
     spoken: Spoken,

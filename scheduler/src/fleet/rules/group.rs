@@ -7,7 +7,7 @@ use imbl::OrdMap;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// The counts of one rule and one value of its `each`.
+/// The counts of one rule for one value of its `each`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Group {
     /// All that the selector matches, in a bucket or in none. One with disks on two datastores

@@ -11,7 +11,7 @@ use imbl::{OrdMap, OrdSet};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Where one host stands.
+/// The buckets that one host is in.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Stand {
     pub cluster: ClusterId,
@@ -59,7 +59,7 @@ pub struct Level {
     members: OrdMap<Bucket, Members>,
 }
 
-/// The hosts that stand in one bucket, or reach one datastore.
+/// The hosts that are in one bucket, or that can reach one datastore.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Members {
     pub hosts: OrdSet<HostId>,

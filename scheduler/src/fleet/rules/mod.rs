@@ -1,20 +1,22 @@
-//! Placement rules at work: found by label, counted by bucket, evaluated for apply and for the
-//! planners' mirror by the same code.
+//! Placement rules: matched by label, counted per bucket, and evaluated by the same code for apply
+//! and for the placement index.
 //!
 //! ```text
-//!  labels of a request ──► book: which rules speak of it, and as what (subject, peer)
+//!  labels of a request ──► index: matching rules, and their role (subject, peer)
 //!                              │
 //!  host, datastores ──► buckets (host, fault domain, cluster, datastore)
 //!                              │
-//!  group (rule, value of `each`): how many stand in each bucket ──► evaluate: breaks or none
+//!  group (rule, value of `each`): how many are in each bucket ──► evaluate: breaks or none
 //! ```
 //!
-//! Promises: counts are those of what is placed now, kept by the ledger and equal to a fresh count
-//! (checked by `invariants`). `evaluate` needs no fleet: who plans ahead asks it with counts of
-//! his own. Does not: act on a rule that is broken after placing; `broken` lists such.
+//! Promises: the counts reflect the current placements. `ledger` maintains them, and `invariants`
+//! compares them with a recount. `evaluate` needs no fleet, so a planner can call it with projected
+//! counts.
 //!
-//! What counts where: on hosts, fault domains and clusters, what is charged on a host; on
-//! datastores, everything that has a disk there, running or not.
+//! Does not: act on a rule that is violated after placement; `broken` lists such violations.
+//!
+//! Hosts, fault domains and clusters count everything that is allocated on a host. Datastores count
+//! everything that has a disk there, running or not.
 
 mod book;
 mod broken;

@@ -1,9 +1,9 @@
-//! A fleet as bytes: what a replica stores and sends to one that lags behind.
+//! The snapshot encoding of a fleet, which a replica stores and sends to lagging replicas.
 //!
-//! Promises: decoding what was encoded gives an equal fleet; two equal fleets have equal bytes,
-//! since everything is written in the order of its ids. Names and indexes are not in the bytes,
-//! they are found again from the objects. A version that this build does not know is an error, and none
-//! is written that some replica of the cell does not know.
+//! Promises: decoding an encoded fleet gives an equal fleet. Equal fleets have equal bytes, because
+//! objects are written in id order. Names and indexes are not stored; they are rebuilt from the
+//! objects. An unknown version is an error. A version is written only if every replica of the cell
+//! can read it.
 
 mod v4;
 mod v5;

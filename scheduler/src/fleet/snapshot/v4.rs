@@ -27,7 +27,8 @@ use std::sync::Arc;
 
 pub(super) const VERSION: u16 = 4;
 
-/// Written and read in this order of fields; see `Read` for the same with owned objects.
+/// The borrowed form for encoding. The field order is the format; `Read` has the same fields,
+/// owned.
 #[derive(Serialize)]
 struct Write<'a> {
     index: u64,
@@ -57,6 +58,7 @@ struct Write<'a> {
     revoked: &'a Revocations,
 }
 
+/// The owned form for decoding.
 #[derive(Deserialize)]
 pub(super) struct Read {
     index: u64,
@@ -153,7 +155,7 @@ impl From<HostIn> for HostRecord {
     }
 }
 
-/// A reservation, with the position of its wish: many share one.
+/// A reservation with the index of its spec, which many reservations share.
 #[derive(Serialize, Deserialize)]
 struct Record {
     id: ReservationId,

@@ -16,7 +16,8 @@ use std::sync::Arc;
 
 pub(super) const VERSION: u16 = 5;
 
-/// Only of those that have any of it, in the order of their ids.
+/// The fields of container VMs that version 4 lacks. Only container VMs that use them are listed,
+/// in id order.
 #[derive(Serialize, Deserialize)]
 struct Besides {
     container: ContainerId,

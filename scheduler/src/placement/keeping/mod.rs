@@ -1,17 +1,19 @@
-//! What clusters keep for the loss of hosts: the fleet as the restart planner of
-//! [`failover`](crate::failover) sees it, followed from state to state.
+//! Failover capacity: maps the fleet to the input of the restart planner in
+//! [`failover`](crate::failover), and keeps it up to date.
 //!
-//! One [`Watch`] a cluster whose policy keeps room for restarts (host failures, failover hosts, slots).
-//! Hosts are numbered in the order of hosts, so that what admission control checks is the plan that a
-//! restart makes. What a plan looks at of a container VM or reservation: cpu and memory, priority,
-//! which hosts reach its disks and networks and carry its labels, required rules that keep apart or
-//! limit a number, and required rules on hosts.
+//! There is one [`Watch`] for each cluster whose policy reserves capacity for restarts (host
+//! failures, failover hosts or slots). Hosts are numbered in host order, so admission control
+//! checks the same plan that a restart would use. A plan considers these properties of a container
+//! VM or reservation: CPU and memory, priority, the hosts that reach its disks and networks and
+//! have its labels, required rules that separate or limit a count, and required host rules.
 //!
-//! Promises: "yes" exactly when the restart plan of the cluster, with the newcomer in it, places
-//! everything after each loss that the policy names (for slots: when the kept slots stay free).
-//! Does not: count what is pinned to its host, be it by a volume, nor what is being removed: neither can be
-//! moved by a restart, and both only take room. Does not look at rules of other kinds, countable things and
-//! NUMA nodes: a restart that breaks one of these is refused when it is placed.
+//! Promises: a placement is admitted exactly when the cluster's restart plan, including the new
+//! member, places everything after each loss that the policy covers. With slots, it is admitted
+//! when the reserved slots stay free.
+//!
+//! Does not: plan restarts for members that are pinned to their host (also by a volume) or being
+//! removed. They only use capacity. It also ignores other kinds of rules, countable resources and
+//! NUMA nodes: a restart that violates one of these is refused when it is placed.
 
 mod subject;
 mod watch;
@@ -25,6 +27,7 @@ use berth_model::{ClusterId, Host, HostId, Refusal};
 use std::collections::{BTreeMap, BTreeSet};
 use watch::Watch;
 
+/// The failover capacity of all clusters.
 #[derive(Debug, Default)]
 pub struct Keeping {
     watches: BTreeMap<ClusterId, Watch>,
@@ -117,7 +120,7 @@ pub fn restart_plan(fleet: &Fleet, lost: &BTreeSet<HostId>) -> Vec<(Key, HostId,
     planned
 }
 
-/// Dense numbers of one member and its host.
+/// The dense numbers of one member and its host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Standing {
     handle: Handle,

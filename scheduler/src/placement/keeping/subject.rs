@@ -8,7 +8,7 @@ use berth_model::{
 };
 use std::collections::BTreeMap;
 
-/// A member of a cluster.
+/// Identifies a member of a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Key {
     /// The fleet shows it.
@@ -17,7 +17,7 @@ pub enum Key {
     Ticket(u32),
 }
 
-/// One that is to take a place, or has it.
+/// A member that is placed or about to be placed.
 #[derive(Clone, Debug)]
 pub struct Newcomer<'a> {
     pub endpoint: EndpointId,

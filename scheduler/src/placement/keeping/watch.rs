@@ -1,4 +1,4 @@
-//! One cluster, in the dense numbers of the restart planner; `numbering` gives them.
+//! Tracks one cluster in the dense numbers of the restart planner. `numbering` assigns the numbers.
 
 mod numbering;
 
@@ -19,7 +19,7 @@ use berth_model::{
 use numbering::Class;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// What is kept, by policy.
+/// The admission control state for the cluster's policy.
 #[derive(Debug)]
 enum Kept {
     Failures(Box<Failover>),
@@ -27,6 +27,7 @@ enum Kept {
     Slots(SlotPolicy),
 }
 
+/// The failover capacity of one cluster.
 #[derive(Debug)]
 pub(super) struct Watch {
     kept: Kept,
@@ -43,7 +44,7 @@ pub(super) struct Watch {
     next: Handle,
 }
 
-/// One that is counted.
+/// A member that the tracker counts.
 #[derive(Clone, Copy, Debug)]
 enum Member {
     Standing(Standing, Room),

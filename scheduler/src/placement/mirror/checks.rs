@@ -15,7 +15,7 @@ use std::ops::Range;
 /// Most buckets that a search is narrowed to one by one.
 const NARROW_MAX: usize = 32;
 
-/// One rule that counts, for one request.
+/// One counting rule, prepared for one request.
 pub struct Rule<'a> {
     pub spoken: &'a Spoken,
     pub view: &'a View,
@@ -27,7 +27,7 @@ pub struct Rule<'a> {
     least: u32,
 }
 
-/// What the leaf alone cannot tell: several disks, datastores' rules, restart plans.
+/// Checks that need more than the leaf: several disks, datastore rules and restart plans.
 pub trait Last {
     /// What it adds; `None` if the host is refused.
     fn ask(&mut self, leaf: usize) -> Option<u32>;
@@ -38,7 +38,7 @@ pub trait Last {
     }
 }
 
-/// Nothing more to ask.
+/// No further check.
 pub struct Done;
 
 impl Last for Done {
@@ -51,6 +51,7 @@ impl Last for Done {
     }
 }
 
+/// The checks that a search runs in addition to the key.
 pub struct Checks<'a, L> {
     pub dense: &'a Dense,
     pub rules: Vec<Rule<'a>>,

@@ -20,6 +20,7 @@ const RUN: usize = 32;
 /// Shapes that are remembered at once.
 const CLASSES_MAX: usize = 256;
 
+/// The keys of one shape for all hosts.
 #[derive(Clone, Debug)]
 pub struct Class {
     pub shape: Shape,
@@ -170,7 +171,7 @@ impl Class {
     }
 }
 
-/// Classes by shape; the one that was not asked for longest goes first.
+/// Classes by shape. The least recently used is evicted first.
 #[derive(Clone, Debug, Default)]
 pub struct Classes {
     all: Vec<Class>,

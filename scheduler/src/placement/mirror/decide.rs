@@ -347,7 +347,7 @@ fn least_of(counts: impl Iterator<Item = u32>) -> Option<u32> {
     least
 }
 
-/// Datastores have to be sorted out, or restart plans asked.
+/// The final checks: assigning datastores and consulting restart plans.
 struct Lasts<'a> {
     foreseen: &'a Fleet,
     dense: &'a Dense,

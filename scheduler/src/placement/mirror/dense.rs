@@ -16,7 +16,7 @@ use berth_model::{
 };
 use std::sync::Arc;
 
-/// What nearly every decision looks at: one cache line.
+/// The host fields that nearly every decision reads, in one cache line.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[repr(align(64))]
 pub struct Row {
@@ -39,7 +39,7 @@ pub struct Row {
     pub things: bool,
 }
 
-/// What few decisions look at.
+/// The host fields that few decisions read.
 #[derive(Clone, Debug)]
 pub struct Cold {
     pub facts: Arc<HostFacts>,
@@ -56,7 +56,7 @@ pub struct Cold {
     pub tickets: Vec<u32>,
 }
 
-/// What tickets took of one host.
+/// The resources that tickets have allocated on one host.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Taking {
     charge: Resources,
@@ -64,6 +64,7 @@ struct Taking {
     count: u32,
 }
 
+/// The datastore fields that decisions read.
 #[derive(Clone, Debug)]
 pub struct Store {
     pub id: DatastoreId,
@@ -90,7 +91,7 @@ impl Store {
     }
 }
 
-/// What decides of a cluster.
+/// The cluster policy fields that decisions read.
 #[derive(Clone, Debug)]
 pub struct Policy {
     pub id: ClusterId,

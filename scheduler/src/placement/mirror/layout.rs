@@ -20,6 +20,7 @@ pub const NONE: u32 = u32::MAX;
 /// Of a block whose leaves are in several buckets.
 pub const MIXED: u32 = u32::MAX - 1;
 
+/// Maps hosts to leaves.
 #[derive(Clone, Debug, Default)]
 pub struct Layout {
     /// By leaf.

@@ -1,4 +1,5 @@
-//! A dense mirror of a fleet that answers like the plain scan, in about a microsecond.
+//! The placement index: a dense copy of a fleet that gives the same result as the full scan, in
+//! about a microsecond.
 //!
 //! ```text
 //!  fleet ──diff──► rows (hosts, datastores) ──journal──► class of a shape: tree of keys ──► least
@@ -6,18 +7,20 @@
 //!  take ── ticket ──┘
 //! ```
 //!
-//! - [`dense`]: what decides of hosts and datastores, in rows; hosts are the leaves of [`layout`].
-//! - [`shape`], [`class`]: requests that differ in nothing that matters share a tree of scores.
-//!   Whoever asks catches up with what changed since it asked last, so a shape that nobody asks for
-//!   costs nothing.
-//! - [`checks`]: what depends on counts (rules, quotas, what a cluster keeps) is asked while
-//!   searching the tree, by branch and bound: exact, and a whole fault domain at once.
-//! - [`keeping`](super::keeping): restart plans and slots, asked last, of hosts that would win.
-//! - [`tickets`]: decisions on their way count until they are settled and the next fleet shows.
+//! - [`dense`]: the relevant fields of hosts and datastores, in rows. Hosts are the leaves of
+//!   [`layout`].
+//! - [`shape`], [`class`]: equivalent requests share a tree of scores. A query first applies the
+//!   changes since the last query of its shape, so an unused shape costs nothing.
+//! - [`checks`]: conditions that depend on counts (rules, quotas, failover capacity) are checked
+//!   during the branch-and-bound search. The checks are exact and can prune a whole fault domain.
+//! - [`keeping`](super::keeping): restart plans and slots, checked last and only for hosts that
+//!   would win.
+//! - [`tickets`]: pending decisions count until they are settled and the next fleet is loaded.
 //!
-//! Promises: [`Mirror::decide`] gives what `scan::decide` gives on the fleet with every ticket
-//! applied (held by property tests). Does not: change the fleet, nor answer for it: apply checks
-//! every decision again.
+//! Promises: [`Mirror::decide`] returns the same result as `scan::decide` on the fleet with every
+//! ticket applied (property tests check this).
+//!
+//! Does not: change the fleet or have the final say. Apply validates every decision again.
 
 mod checks;
 mod class;
@@ -50,7 +53,7 @@ use std::sync::Arc;
 use tickets::Tickets;
 use views::Views;
 
-/// See the module.
+/// The placement index of one fleet. See the module documentation.
 #[derive(Debug)]
 pub struct Mirror {
     fleet: Arc<Fleet>,

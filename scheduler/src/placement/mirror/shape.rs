@@ -25,6 +25,7 @@ pub const HOLDS: u8 = 2;
 /// The delta lies there.
 pub const IS: u8 = 4;
 
+/// The properties of a request that determine its key on each host.
 #[derive(Clone, Debug)]
 pub struct Shape {
     pub cpu: MilliCpus,

@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Ticket(pub(super) u32);
 
-/// What one decision took.
+/// The resources that one pending decision has allocated.
 #[derive(Clone, Debug)]
 pub struct Taken {
     pub host: HostId,
@@ -41,7 +41,7 @@ pub struct Taken {
     pub kept: Option<Box<KeptTicket>>,
 }
 
-/// What restart plans look at.
+/// The part of a ticket that restart plans use.
 #[derive(Clone, Debug)]
 pub struct KeptTicket {
     pub demand: Demand,
@@ -72,7 +72,7 @@ impl Taken {
     }
 }
 
-/// The counts of a rule that one is in, as what, and in which buckets.
+/// The rule counts that include a ticket, with its role and buckets.
 pub type Counts = (GroupKey, Spoken, Vec<Bucket>);
 
 /// Tickets by number; numbers are used again.

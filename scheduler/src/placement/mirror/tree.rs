@@ -20,6 +20,7 @@ pub const REFUSED: u64 = u64::MAX;
 pub const BLOCK: usize = 16;
 const SUPER: usize = BLOCK * BLOCK;
 
+/// A tournament tree that finds the smallest key.
 #[derive(Clone, Debug, Default)]
 pub struct Tree {
     keys: Vec<u64>,
@@ -30,7 +31,7 @@ pub struct Tree {
     is_dirty: Vec<bool>,
 }
 
-/// What a search asks beside the key.
+/// An additional check that a search applies to blocks and leaves.
 pub trait Test {
     /// The least penalty of any leaf of the block; `None` if all are refused.
     fn block(&mut self, block: usize) -> Option<u32>;

@@ -14,6 +14,7 @@ use std::collections::BTreeMap;
 /// Views that are kept at once.
 const VIEWS_MAX: usize = 4096;
 
+/// The counts of one rule group, including tickets.
 #[derive(Clone, Debug)]
 pub struct View {
     pub group: Group,
@@ -23,6 +24,7 @@ pub struct View {
     pub peers: Vec<u32>,
 }
 
+/// The cached views.
 #[derive(Clone, Debug, Default)]
 pub struct Views {
     by_key: BTreeMap<GroupKey, View>,

@@ -15,7 +15,7 @@ use berth_model::{
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// A command that is to be proposed.
+/// A `Reserve` command that is ready to be proposed.
 #[derive(Debug)]
 pub struct Proposal {
     /// Names it when its outcome is told.
@@ -25,7 +25,7 @@ pub struct Proposal {
     pub left: u64,
 }
 
-/// A command that is under way.
+/// A `Reserve` command in flight.
 #[derive(Debug)]
 pub(super) struct Batch {
     reserve: Box<Reserve>,
@@ -41,7 +41,7 @@ impl Batch {
     }
 }
 
-/// One item of a batch: whose it is, and what it takes until it is settled.
+/// One item of a batch: its job, and its allocation until the batch is settled.
 #[derive(Debug)]
 struct Taken {
     key: Key,
@@ -51,7 +51,7 @@ struct Taken {
     ticket: Option<Ticket>,
 }
 
-/// A batch in the making.
+/// A batch under construction.
 #[derive(Default)]
 pub(super) struct Builder {
     wishes: Vec<Arc<PlacementWish>>,
@@ -125,7 +125,7 @@ impl Builder {
     }
 }
 
-/// What became of a command.
+/// The outcome of a `Reserve` command.
 #[derive(Debug)]
 pub enum Outcome {
     /// It was applied, at this index.

@@ -1,8 +1,9 @@
-//! How new the fleet must be that says no.
+//! Freshness of refusals.
 //!
-//! What is held goes through the log, which knows best. A refusal and a dry run are told from this
-//! replica's own fleet, and that may be an old one: the replica lags, or is cut off. So they wait until the
-//! caller knows that it is as far as the cell was, once for all that came before, and are decided again.
+//! A reservation goes through the log, which validates it. Refusals and dry runs come from this
+//! replica's own fleet, which is stale if the replica lags or is partitioned. They therefore wait
+//! until the caller has confirmed that the replica is current, and are then decided again. One
+//! confirmation covers all earlier requests.
 
 use super::desk::Desk;
 use super::job::Attempt;

@@ -16,7 +16,7 @@ use std::sync::Arc;
 /// How often one is decided again because others were under way when it was refused.
 const REFUSALS_MAX: u8 = 2;
 
-/// A place that was found and is counted in the mirror.
+/// A placement that was found and is counted in the placement index.
 struct Found {
     item: u32,
     place: Place,
@@ -24,7 +24,7 @@ struct Found {
     ticket: Ticket,
 }
 
-/// One item without a place, beside those that were found before it.
+/// An item that could not be placed, given the placements found before it.
 struct Nowhere {
     item: u32,
     found_before: usize,

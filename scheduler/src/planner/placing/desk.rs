@@ -1,4 +1,4 @@
-//! The desk of one planner: its jobs, its mirror, and one turn after the other.
+//! The placement worker: owns a queue of jobs and a placement index, and processes them in turns.
 
 use super::commands::{Batch, Builder, Proposal};
 use super::confirming::Confirming;
@@ -25,7 +25,7 @@ pub struct Now {
     pub leader: Timestamp,
 }
 
-/// What was done since it was last asked for.
+/// The worker's activity since the counts were last read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
     /// Decisions made, those made again too.
@@ -40,10 +40,10 @@ pub struct Counts {
     pub conflicts: u64,
 }
 
-/// An answer, and where it goes.
+/// A response and its recipient.
 pub type Done<R> = (R, Result<PlaceAnswer, PlaceTrouble>);
 
-/// See the module.
+/// Decides placement requests. See the module documentation.
 #[derive(Debug)]
 pub struct Desk<R> {
     pub(super) limits: Limits,

@@ -13,7 +13,7 @@ use berth_model::{
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-/// Why there is no place for one item.
+/// A request to explain why one item could not be placed.
 #[derive(Debug)]
 pub(super) struct Question {
     pub fleet: Arc<Fleet>,
@@ -24,7 +24,7 @@ pub(super) struct Question {
     pub hosts: usize,
 }
 
-/// A place that counts as held while the question is answered.
+/// A placement that counts as reserved while the explanation is computed.
 #[derive(Debug)]
 pub(super) struct Before {
     pub id: ReservationId,
@@ -34,7 +34,7 @@ pub(super) struct Before {
     pub victims: Vec<Victim>,
 }
 
-/// Whom an explanation answers.
+/// The recipient of an explanation.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Target {
     Item(Key, u32),
@@ -50,6 +50,7 @@ impl Target {
     }
 }
 
+/// The explanations that are pending.
 #[derive(Debug, Default)]
 pub(super) struct Explaining {
     last: u64,

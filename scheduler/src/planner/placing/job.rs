@@ -6,7 +6,7 @@ use berth_model::{EndpointId, Explanation, PlacementWish, Rejection};
 use std::cmp::Ordering;
 use std::sync::Arc;
 
-/// A request, and who wants to know. `R` is where the answer goes.
+/// A request in progress. `R` is its response channel.
 #[derive(Debug)]
 pub(super) struct Job<R> {
     pub wanted: Wanted,
@@ -29,7 +29,7 @@ pub(super) struct Job<R> {
     pub trouble: PlaceTrouble,
 }
 
-/// What of a job is decided in one step.
+/// The part of a job that is decided in one step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Unit {
     Item(u32),
@@ -37,7 +37,7 @@ pub(super) enum Unit {
     Whole,
 }
 
-/// One try to decide.
+/// One attempt to decide a unit.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Attempt {
     pub key: Key,
@@ -50,7 +50,7 @@ pub(super) struct Attempt {
     pub first_of_class: bool,
 }
 
-/// Attempts of one endpoint go by arrival, then by place in their request.
+/// Orders the attempts of one endpoint by arrival, then by position in their request.
 pub(super) type Order = (u64, u32);
 
 impl Attempt {
@@ -59,7 +59,7 @@ impl Attempt {
     }
 }
 
-/// Requests that get the same answer.
+/// Requests that get the same result.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Class {
     Shape(EndpointId, Shape),
@@ -67,7 +67,7 @@ pub(super) enum Class {
     Whole(Key),
 }
 
-/// A wish in an order, whichever: the same fields are the same shape, wherever they stand.
+/// A placement spec with an arbitrary total order. Specs with equal fields compare as equal.
 #[derive(Clone, Debug)]
 pub(super) struct Shape(pub Arc<PlacementWish>);
 

@@ -1,6 +1,6 @@
-//! How much a desk decides in a turn, puts into a command, and has under way.
+//! The limits of a placement worker: decisions per turn, items per command, and work in flight.
 
-/// Bounds of a desk.
+/// The limits of a placement worker.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
     /// Speaks for commands of several clients.

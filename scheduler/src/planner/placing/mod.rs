@@ -1,7 +1,7 @@
-//! Placement requests, decided on whichever replica takes them.
+//! Placement requests, decided on the replica that receives them.
 //!
 //! ```text
-//!  Wanted ─► queue ─► decide on the mirror ─► batch of one Reserve ─► log ─► apply ─► answer
+//!  Wanted ─► queue ─► decide on the index ──► batch of one Reserve ─► log ─► apply ─► answer
 //!              ▲          │ nowhere                                            │
 //!              │          ├─► on an old fleet? decide again on a newer one     │
 //!              │          ├─► under way? decide again once they are settled    │ item rejected:
@@ -10,12 +10,15 @@
 //!              └───────────────────────────────────────────────────────────────┘
 //! ```
 //!
-//! Promises: what is answered as held was applied; what is answered as refused was refused by a
-//! state in which no decision of this desk was open that could have come to nothing, and that held
-//! everything acknowledged before the request came, if the caller confirms it. A gang is
-//! held whole or not at all. Every job is answered by its deadline. Several commands are under way
-//! at once; what they take counts in the mirror until the fleet shows it.
-//! Does not: propose, explain, or read a clock; its actor does, and says what became of it.
+//! Promises: a placement that is reported as reserved has been applied. A refusal is based on a
+//! state in which this worker had no pending decision that could still fail. If the caller confirms
+//! freshness, that state also includes everything acknowledged before the request arrived. A gang
+//! is reserved completely or not at all. Every job gets a response by its deadline. Several
+//! commands can be in flight, and the placement index counts their allocations until the fleet
+//! shows them.
+//!
+//! Does not: propose, compute explanations or read a clock. Its actor does, and reports the
+//! results.
 
 mod commands;
 mod confirming;

@@ -1,4 +1,4 @@
-//! What is asked of a replica about placements, and what it answers.
+//! Placement requests and their responses.
 
 use berth_model::command::Principal;
 use berth_model::{
@@ -7,7 +7,7 @@ use berth_model::{
 };
 use std::sync::Arc;
 
-/// Places for one or many, decided together or each for itself.
+/// A request for one or more placements, decided together or independently.
 #[derive(Clone, Debug)]
 pub struct Wanted {
     pub principal: Principal,
@@ -24,7 +24,7 @@ pub struct Wanted {
     pub explain_hosts: usize,
 }
 
-/// One of them.
+/// One item of a placement request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PlaceWish {
     /// Position in `wishes`.
@@ -43,7 +43,7 @@ pub enum PlaceMode {
     Hold { hold_ms: Option<u64> },
 }
 
-/// Where one would go, or is held.
+/// The placement of one item, proposed or reserved.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Placed {
     pub place: Place,
@@ -64,7 +64,7 @@ pub struct PlaceAnswer {
     pub blocker: Option<u32>,
 }
 
-/// Why there is no answer.
+/// The reason why a placement request failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PlaceTrouble {
     /// The request cannot stand, whatever room there is.

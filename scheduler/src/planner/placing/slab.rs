@@ -1,6 +1,6 @@
 //! Jobs by number: found in one step, and a number is never used for two of them.
 
-/// Names one entry for ever: a later entry in the same slot has another generation.
+/// Identifies one entry permanently. A later entry in the same slot has another generation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Key {
     slot: u32,

@@ -1,4 +1,5 @@
-//! Attempts that wait outside of the queue, parked or in doubt, and what brings them back or ends them.
+//! Attempts that wait outside the queue, parked or behind pending decisions, and the events that
+//! requeue or end them.
 
 use super::desk::{Desk, Now};
 use super::job::{Attempt, Class};

@@ -1,9 +1,9 @@
-//! The same writes through the network API of berth and of etcd: three processes of each on this
-//! machine and the same disk, asked in turns.
+//! Compares write performance through the network APIs of berth and etcd. Each runs three processes
+//! on this machine and the same disk, and they are measured in turn.
 //!
-//! A write is a placement that is decided, committed and held; etcd is told to keep the bytes that
-//! berth was sent for it. Each case goes to berth, then to etcd as JSON, then by gRPC, while
-//! nobody else is asked; berth is held against the faster of the two ways.
+//! A berth write is a placement that is decided, committed and reserved. etcd stores the bytes of
+//! the same request. Each case runs against berth, then etcd over JSON, then etcd over gRPC, while
+//! the others are idle. berth is compared with the faster etcd result.
 
 use super::super::placing::{Placings, Wave};
 use super::super::story::quantiles;

@@ -20,7 +20,7 @@ pub struct Client {
     server: String,
 }
 
-/// What is asked for, and how its answer is read, which should be of so many.
+/// A request, with the parser for its response and the expected number of items.
 #[derive(Clone, Copy)]
 pub struct Asked {
     pub path: &'static str,
@@ -32,7 +32,7 @@ pub const PLACEMENTS: Asked = Asked {
     read: |bytes, _| serde_json::from_slice(bytes).map_err(|error| error.to_string()),
 };
 
-/// What is read of an answer.
+/// The parsed part of a response.
 #[derive(Deserialize)]
 pub struct Answer {
     pub placed: u64,

@@ -1,8 +1,10 @@
-//! Placements over HTTP/1.1: replicas that run as `berth scheduler`, simulated nodes with sessions,
-//! and clients in this process that send what `/v1/placements` takes and read what it answers.
+//! Placements over HTTP/1.1: `berth scheduler` replicas, simulated nodes with sessions, and clients
+//! in this process that call `/v1/placements`.
 //!
-//! Promises: bodies are made before the clock starts; what is held in the end is read back from
-//! every replica and counted again. Does not: use TLS towards the API, which listens on loopback.
+//! Promises: request bodies are built before the clock starts. At the end, the reservations are
+//! read back from every replica and recounted.
+//!
+//! Does not: use TLS for the API, which listens on loopback.
 
 pub mod beside;
 mod client;

@@ -1,5 +1,6 @@
-//! What a node saw changes only the run that it was of: an end that is heard late does not end the
-//! next run. What time brings comes with any command: it is no word of a node.
+//! A node's report changes only the run that it refers to, so a late exit report does not end the
+//! next run. Changes caused by the passage of time can come with any command and are not attributed
+//! to the node.
 
 use super::Step;
 use berth_model::command::Principal;

@@ -1,5 +1,5 @@
-//! Watches are gapless and ordered: whatever changes its state or comes or goes is told, at the
-//! index at which it did.
+//! Watches are gapless and ordered: every creation, state change and removal has an event at the
+//! index at which it happened.
 
 use super::Step;
 use berth_model::{ContainerId, Subject};

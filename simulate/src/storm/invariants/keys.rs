@@ -1,4 +1,4 @@
-//! One idempotency key, one effect: who asks again under it hears what he heard first.
+//! One idempotency key has one effect: a retry gets the same response as the first attempt.
 
 use super::Step;
 use berth_model::{Change, IdempotencyKey};

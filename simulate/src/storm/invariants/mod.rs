@@ -1,8 +1,10 @@
-//! What must hold after every applied command, whatever happens to replicas, networks and hosts.
-//! One file each; they live here and not in `tests`, for the program that runs by seed checks them.
+//! The invariants that must hold after every applied command, under any fault of replicas, networks
+//! and hosts.
 //!
-//! What concerns several replicas is held by `witness`, what concerns running container VMs by
-//! `hosts`, disks of volumes by `datastore`, and what clients were told by `clients`.
+//! Each has its own file. They are not in `tests`, because the simulator binary checks them too.
+//!
+//! Other modules check further properties: `witness` checks agreement between replicas, `hosts`
+//! running container VMs, `datastore` volume disks, and `clients` the responses to clients.
 
 pub(super) mod capacity;
 mod epochs;

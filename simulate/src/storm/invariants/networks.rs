@@ -1,5 +1,6 @@
-//! On one network nobody has another's address or MAC, and no port of the hosts is another's. What a host is told
-//! of networks bit by bit is what it would be told as a whole. Holders are found here by plain counting.
+//! Addresses and MACs are unique within a network, and each host port has one owner. Incremental
+//! directory updates give a host the same result as the full directory. Owners are found here by
+//! plain counting.
 
 use super::Step;
 use berth_model::network::Directory;

@@ -1,6 +1,6 @@
-//! No placement breaks a required rule. Whatever stands against one since, because the rule or the
-//! host's labels came later, is listed; nothing else is. Who stands against a rule is found here by
-//! plain counting, and not as the fleet does it.
+//! No placement violates a required rule. The fleet lists exactly the violations that arose later,
+//! from a new rule or changed host labels. Violations are found here by plain counting,
+//! independently of the fleet's code.
 
 use super::Step;
 use berth_model::{CommandBody, HostId, Rule, RuleId, RuleKind, Selector};
@@ -9,6 +9,7 @@ use berth_scheduler::fleet::rules::Placed;
 use std::collections::{BTreeMap, BTreeSet};
 
 type Labels = BTreeMap<String, String>;
+/// A placed subject with its host and labels.
 type Standing<'a> = (Placed, HostId, &'a Labels);
 
 pub fn check(step: &Step<'_>) -> Option<String> {

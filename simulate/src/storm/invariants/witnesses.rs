@@ -1,4 +1,4 @@
-//! A host is believed about what runs on it, and about nothing that runs on another.
+//! A host's reports affect only the container VMs on that host.
 
 use super::Step;
 use berth_model::CommandBody;

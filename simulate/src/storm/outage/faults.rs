@@ -1,4 +1,5 @@
-//! What goes wrong, where, and until when. Faults overlap, and like the hosts of a migration.
+//! Injects the faults of the outage simulation: their kind, target and duration. Faults overlap,
+//! and are biased towards hosts that take part in a migration.
 
 use super::host::Host;
 use super::setting::DATASTORES;
@@ -42,6 +43,7 @@ pub struct Faults {
     active: Vec<(Option<HostId>, Fault, Millis)>,
 }
 
+/// The faults that currently affect the leader.
 #[derive(Clone, Copy)]
 pub struct Reign {
     pub is_vacant: bool,

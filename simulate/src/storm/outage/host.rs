@@ -31,7 +31,7 @@ pub struct Host {
     rate: u64,
 }
 
-/// What is there without node and keeper.
+/// The parts of a host that exist without its node and keeper.
 pub struct Body {
     pub id: HostId,
     pub facts: HostFacts,
@@ -54,6 +54,7 @@ pub enum Reach {
     Hangs,
 }
 
+/// The state of a simulated keeper.
 struct Keeping {
     keeper: Keeper,
     /// Those that have not come to their end.

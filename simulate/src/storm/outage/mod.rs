@@ -1,5 +1,5 @@
-//! The other storm of each seed: outages of hosts, networks and datastores, while container VMs are fenced,
-//! restarted, migrated, drained and balanced.
+//! The second simulation of each seed: outages of hosts, networks and datastores while container
+//! VMs are fenced, restarted, migrated, drained and balanced.
 //!
 //! ```text
 //!  operator ─► leader: log ─► fleet ─► planner, detector, mover       faults ─► all of them
@@ -8,14 +8,16 @@
 //!               host: node (diffs, course, judge) and keeper ◄─► store: leases, fences, decisions, locks
 //! ```
 //!
-//! What decides is the code that ships: fleet, planner, liveness, detector and mover; on hosts both diffs of an
-//! assignment, the course of a migration, the keeper and the judge of a witness. Simulated are time, in ticks of
-//! 250 ms, machines, two shared datastores, and the steps that actors take between those parts.
+//! The production code makes all decisions: the fleet, planner, liveness, detector and mover. On
+//! hosts it runs both assignment diffs, the migration state machine, the keeper and the witness's
+//! lease evaluation. Time (in ticks of 250 ms), VMs, two shared datastores and the actors between
+//! these parts are simulated.
 //!
-//! Assumes what docs/availability.md does: clocks within 2 % of each other, and a watchdog on each host. Also that
-//! a keeper wakes from a stall of its host no later than the machines do.
-//! Does not: replicate. A leader that is lost takes its memory, its sessions and the end of its log with it; the
-//! storm of the group holds it to that. Nor has any host a datastore of its own.
+//! The assumptions are those of docs/availability.md: clock rates within 2 % of each other, and a
+//! watchdog on each host. In addition, a keeper resumes from a host stall no later than the VMs do.
+//!
+//! Does not: replicate, or model local datastores. A failed leader loses its memory, its sessions
+//! and the tail of its log. The group simulation verifies that model.
 
 mod faults;
 mod host;

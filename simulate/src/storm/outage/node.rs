@@ -52,6 +52,7 @@ pub struct Node {
     is_unsettled: bool,
 }
 
+/// A pending task of the node.
 #[derive(Clone, Copy)]
 enum Chore {
     Discard,

@@ -1,4 +1,5 @@
-//! One side of one live migration: the shipped course says what to do, one action a tick, and each may fail.
+//! One side of a live migration. The production state machine chooses one action per tick, and each
+//! action may fail.
 
 use super::faults::Fault;
 use super::host::{Body, Reach};
@@ -12,6 +13,7 @@ use berth_node::vm::migration::{Decision, Outcome, Part, Side};
 /// A side that has not heard the other for so long gives up.
 const SILENCE_MS: Millis = 10_000;
 
+/// One side of a simulated live migration.
 pub struct Passage {
     pub part: Part,
     state: State,
@@ -30,7 +32,7 @@ pub struct Conduit {
     said: Said,
 }
 
-/// The last word on it.
+/// The last message on the link.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Said {
     #[default]

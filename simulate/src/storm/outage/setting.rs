@@ -1,5 +1,5 @@
-//! What each of these storms begins with: hosts in two racks on two shared datastores, rules, volumes, and a dozen
-//! container VMs that differ in all that their labels can say.
+//! The initial state of the outage simulation: hosts in two racks on two shared datastores, rules,
+//! volumes, and a dozen container VMs that cover all label settings.
 
 use super::super::dice::Dice;
 use super::super::setting as first;

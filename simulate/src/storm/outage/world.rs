@@ -27,6 +27,7 @@ const HEALED_AFTER_MS: Millis = 900_000;
 const QUIET_MS: Millis = 40_000;
 const LOOK_MS: Millis = 4_000;
 
+/// The state of one outage simulation.
 pub struct World {
     pub around: Around,
     pub truth: Truth,
@@ -37,7 +38,7 @@ pub struct World {
     operator: Operator,
 }
 
-/// What all parts share.
+/// The context that all parts share.
 pub struct Around {
     /// The true time, and the cell's.
     pub now: Millis,
@@ -54,7 +55,7 @@ pub struct Around {
     pub trace: Trace,
 }
 
-/// What was committed.
+/// The committed state.
 #[derive(Default)]
 pub struct Truth {
     pub fleet: Arc<Fleet>,

@@ -1,7 +1,7 @@
-//! The world of one run: everything that will happen, in the order of time and then of its making.
+//! The event loop of one simulation run. Events are ordered by time, then by creation.
 //!
-//! Promises: one thread, one order, one source of chance. Each step takes the next event, lets its
-//! part of the cell react with the code that ships, and files what follows from it.
+//! Promises: there is one thread, one order and one RNG. Each step takes the next event, runs the
+//! production code of the affected part, and schedules the resulting events.
 
 mod group;
 mod nodes;
@@ -92,7 +92,7 @@ pub enum Event {
     Fault(Fault),
 }
 
-/// A machine with a scheduler on it, running or not.
+/// A machine for a scheduler, which may or may not be running.
 pub struct Seat {
     pub clock: Clock,
     pub drive: Drive,

@@ -1,4 +1,4 @@
-//! How faults strike, and how they are mended.
+//! Injects faults and ends them.
 
 use super::{Event, Seat, World};
 use crate::storm::changes;

@@ -1,4 +1,4 @@
-//! How two ends get in step: the host's Hello, the guest's reply, and the protocol that both speak.
+//! The channel handshake: the host's Hello, the guest's reply, and protocol negotiation.
 
 use super::{Endpoint, Side, Step};
 use crate::channel::error::ChannelError;

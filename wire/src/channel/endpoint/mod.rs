@@ -1,10 +1,10 @@
-//! One end of the channel: what it has sent, what it waits for, and what it must say next.
+//! One end of the channel: its sent data, pending acknowledgements and outgoing bytes.
 //!
-//! The IO around it is a loop: bytes read go to [`Endpoint::receive`], messages come out of
-//! [`Endpoint::pop`], [`Endpoint::outgoing`] is written as far as the pipe takes it and
-//! [`Endpoint::written`] says how far that was.
+//! The caller runs the IO loop. It passes received bytes to [`Endpoint::receive`] and takes
+//! messages from [`Endpoint::pop`]. It writes as much of [`Endpoint::outgoing`] as the pipe accepts
+//! and reports the amount to [`Endpoint::written`].
 //!
-//! How two ends get in step is in `greeting`, how one is taken elsewhere in `saved`.
+//! The handshake is in `greeting`. Saving and restoring an endpoint is in `saved`.
 
 mod greeting;
 mod saved;
@@ -20,6 +20,7 @@ use std::ops::RangeInclusive;
 /// How much is encoded ahead of the pipe.
 const OUTBOX: usize = 128 << 10;
 
+/// Whether the endpoint is in sync with its peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Step {
     /// The host never connected, or damage was found; on a guest: waits for a Hello.

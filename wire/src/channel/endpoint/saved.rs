@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 /// No channel counts so far, and from here on none counts to the end of its numbers.
 const COUNT_MAX: u64 = u64::MAX / 2;
 
+/// The header of a saved endpoint.
 #[derive(Serialize, Deserialize)]
 struct Head {
     incarnation: u64,

@@ -9,7 +9,7 @@ use crate::fleet::rules::{Bucket, GroupKey, host_matches};
 use berth_model::{DatastoreId, HostId, RuleId, RuleKind, Scope};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Which hosts may start a container VM again: all that differs is in here.
+/// All properties that determine which hosts may restart a container VM.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Class {
     stores: Vec<DatastoreId>,

@@ -1,5 +1,6 @@
-//! No two hosts execute one exactly-one container VM, nor one run of any; no two runs write one volume. Epochs only
-//! rise: in the fleet, and among the runs of an exactly-one that execute.
+//! No two hosts execute the same exactly-one container VM, or the same run of any container VM. No
+//! two runs write the same volume. Epochs only increase, both in the fleet and among the executing
+//! runs of an exactly-one container VM.
 
 use super::super::host::Host;
 use super::Step;

@@ -1,12 +1,13 @@
-//! What must hold in a storm of outages, one file each. Machines are asked what executes, and never the fleet.
+//! The invariants of the outage simulation, one per file. They read what executes from the
+//! simulated VMs, never from the fleet.
 //!
-//! | file | holds |
+//! | file | invariant |
 //! |---|---|
-//! | `alone` | one instance of an exactly-one, one writer of a volume; epochs only rise |
-//! | `proof` | an exactly-one is given up only once it has ended; overlaps of the others are recorded and ended |
-//! | `rules` | no place is chosen against a required rule |
-//! | `brake` | where many fall silent at once, nothing moves |
-//! | `healing` | after the storm what should run runs, a drained host is empty or says why, and moves end |
+//! | `alone` | one instance of an exactly-one VM, one writer per volume, increasing epochs |
+//! | `proof` | an exactly-one run is given up only after it ends; overlaps are recorded and ended |
+//! | `rules` | no placement violates a required rule |
+//! | `brake` | nothing moves when many hosts become unresponsive at once |
+//! | `healing` | after the faults, VMs run, drains finish or report why, migrations end |
 
 mod alone;
 mod brake;
