@@ -1,11 +1,14 @@
-//! What to do so that a host runs what its assignment says, and nothing else.
+//! Computes the steps that make a host run exactly what its assignment lists. Pure: the agent
+//! collects the state, calls this module and executes the steps.
 //!
-//! Promises: a run is never started twice under one epoch, nor under a lower one than was seen
-//! here; what the assignment does not name is ended; steps that were taken are not taken again, so
-//! a repeated call with nothing changed is free; without an assignment nothing is done at all.
-//! Pure: the agent looks, calls this, and carries out what it answers. Does not: look at
-//! datastores. [`Step::Start`] means "find out whether this run ever was, and start it if not":
-//! that a run ended while no node was there is read from the files that it left.
+//! Guarantees:
+//! - A run is never started twice under one epoch, or under a lower epoch than this host has seen.
+//! - A run that the assignment does not list is stopped.
+//! - Steps are not repeated, so a call with unchanged input returns none.
+//! - Without an assignment there are no steps.
+//!
+//! Datastores are not read here. [`Step::Start`] means "start this run unless it was started
+//! before". The files that a run left show whether it ended while the node was down.
 
 pub mod migrations;
 
@@ -15,7 +18,7 @@ use berth_model::{ContainerId, DatastoreId, Epoch};
 use berth_wire::planted::{self, Bug};
 use std::collections::BTreeMap;
 
-/// What the agent knows of one container VM.
+/// The agent's state for one container VM.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Local {
     /// The agent is finding out whether to start it, or it starts, runs or ends.
@@ -28,7 +31,7 @@ pub enum Local {
     Discarded { told: bool },
 }
 
-/// What was already said to a run.
+/// The stop order already sent to a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ending {
     NotAsked,
@@ -39,6 +42,7 @@ pub enum Ending {
     Killed,
 }
 
+/// An action for the agent to execute.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
     Start {
@@ -128,7 +132,7 @@ fn follow(container: ContainerId, local: Option<&Local>, order: &VmOrder) -> Opt
     }
 }
 
-/// What a run is to do.
+/// The desired state of a run.
 #[derive(Clone, Copy)]
 enum Wish {
     Run,

@@ -1,4 +1,4 @@
-//! An error as one line for people: what failed, and why, and why that.
+//! Formats an error and its chain of sources as one line.
 
 use std::error::Error;
 

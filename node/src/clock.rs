@@ -1,7 +1,7 @@
-//! The one place of this crate that reads the wall clock, and the clock of leases.
+//! The only module of this crate that reads the wall clock and the lease clock.
 //!
-//! Promises: milliseconds since 1970, as facts and records carry them. Does not: measure other
-//! durations; those come from the timers of the runtime, which never go back.
+//! Wall-clock times are milliseconds since 1970, as in facts and records. Other durations come from
+//! the runtime's timers, which are monotonic.
 
 use berth_model::Timestamp;
 use std::time::{SystemTime, UNIX_EPOCH};

@@ -1,9 +1,12 @@
-//! Links between the three processes of a host: framed messages over a unix socket, opened by a
-//! Hello.
+//! Connections between the three processes of a host: framed messages over a Unix socket, after a
+//! Hello handshake.
 //!
-//! Promises: only processes of the same user (or root) are heard; a socket that a dead process left
-//! is taken over, one that a living process serves is not; receiving may be cancelled without
-//! losing a message. Does not: encrypt; nobody else can read a unix socket.
+//! Guarantees:
+//! - Only processes of the same user, or of root, are accepted.
+//! - A stale socket is replaced, but a socket that a live process serves is not.
+//! - Receiving is cancellation-safe.
+//!
+//! Messages are not encrypted, because no other process can read a Unix socket connection.
 
 use berth_wire::codec::{self, CodecError};
 use berth_wire::frame::{FrameDecoder, FrameError, frame};

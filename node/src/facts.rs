@@ -1,7 +1,9 @@
-//! What this host is and has, as its node tells the leader.
+//! Collects the host's identity, capacity and capabilities, which the node reports to the leader.
+//! Blocks on datastores.
 //!
-//! Promises: the same machine gives the same facts, so that only a change is told; what an option
-//! says instead of the machine is taken at its word. Blocks on datastores.
+//! Guarantees:
+//! - An unchanged host yields identical facts, so only changes are reported.
+//! - A configured value overrides the detected one without verification.
 
 mod addresses;
 
@@ -37,7 +39,7 @@ const OVERHEAD_TCG: Bytes = Bytes::mib(96);
 /// The same where the processor runs the guest: nothing is translated.
 const OVERHEAD_KVM: Bytes = Bytes::mib(48);
 
-/// What stays as it is while the node runs.
+/// Facts that do not change while the node runs.
 pub struct Machine {
     pub accelerator: Accelerator,
     pub cpu: Option<GuestCpu>,
@@ -53,7 +55,7 @@ pub struct Machine {
     pub guard: Guard,
 }
 
-/// What is known of how well this host is kept from being a second writer.
+/// The status of the safeguards that keep this host from becoming a second writer.
 #[derive(Clone)]
 pub struct Guard {
     /// Whether the keeper says that a watchdog stands behind it.
@@ -63,6 +65,7 @@ pub struct Guard {
     pub locks: watch::Receiver<locks::Found>,
 }
 
+/// Collects the facts of this host.
 pub struct Gatherer {
     settings: Settings,
     machine: Machine,

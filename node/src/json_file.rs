@@ -1,6 +1,6 @@
-//! Small JSON files that carry the number of their format.
+//! Small JSON files with a format version. Blocks on the disk.
 //!
-//! Promises: a file appears whole or not at all; one of another format is an error. Blocks.
+//! Files are written atomically. Reading a file of another format version is an error.
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};

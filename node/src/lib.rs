@@ -1,7 +1,9 @@
-//! One host: obeys assignments, runs container VMs, reports what it saw, serves their streams.
+//! The software of one host: applies assignments, runs container VMs, reports their state and
+//! serves their streams.
 //!
-//! Three processes live here: [`run`] is the node, [`keeper::run`] renews the host's leases and
-//! fences, [`switch::run`] holds its network state. Each goes on without the others.
+//! The crate contains three processes. [`run`] is the node. [`keeper::run`] is the keeper, which
+//! renews the host's leases and applies fences. [`switch::run`] is the switch, which holds the
+//! network state. Each keeps running when the others stop.
 
 pub mod agent;
 pub mod assignment_diff;

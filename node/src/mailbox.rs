@@ -1,7 +1,7 @@
-//! Messages between actors: never more than a mailbox holds, and counted while they wait.
+//! Bounded, instrumented mailboxes for actors.
 //!
-//! Promises: a full mailbox refuses, it never grows; the gauge of an actor is what waits for it
-//! now.
+//! A full mailbox rejects messages and never grows. Each actor's gauge shows the number of queued
+//! messages.
 
 use actix::dev::ToEnvelope;
 use actix::{Actor, Addr, Handler, Message, Recipient};
@@ -13,6 +13,7 @@ pub struct Posted<M> {
     waiting: Waiting,
 }
 
+/// Counts a message as queued until it is dropped.
 struct Waiting(IntGauge);
 
 impl Drop for Waiting {

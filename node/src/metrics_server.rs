@@ -1,7 +1,7 @@
-//! `/metrics` and `/healthz` over HTTP.
+//! Serves `/metrics` and `/healthz`. Neither changes the node.
 //!
-//! Promises: plain on loopback; on any other address only mutual TLS with a certificate of the
-//! cell, of any role. Does not: serve anything that changes the node.
+//! Plain HTTP is allowed only on loopback. Any other address requires mutual TLS with a certificate
+//! of the cell, of any role.
 
 use actix_web::http::KeepAlive;
 use actix_web::http::header::CONTENT_TYPE;

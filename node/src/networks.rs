@@ -1,13 +1,16 @@
-//! Networks of this host's container VMs: what its switch is to know of them.
+//! Builds the network state of this host's container VMs for the switch.
 //!
 //! ```text
-//!  session ── who is where ──┐
-//!  VMs ── plug, unplug ──────┴─► NetworkState ─► switch::attend ─► the switch
+//!  session ── directory ─────┐
+//!  VMs ── plug, unplug ──────┴─► NetworkState ─► switch client ──► the switch
 //!                                     ▲                                │
-//!                                     └── once: what it had before ────┘
+//!                                     └── once: its previous state ────┘
 //! ```
-//! Promises: a node that starts again takes nothing from machines that run: until a leader speaks, the switch
-//! keeps what it has. Does not: decide where a frame goes, or who has which address.
+//!
+//! A node restart does not disconnect running VMs. The switch keeps its state until a leader sends
+//! a new one.
+//!
+//! Forwarding and address allocation happen elsewhere.
 
 use crate::hypervisor::qemu::cable;
 use crate::options::Closed;

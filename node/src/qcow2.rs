@@ -1,8 +1,11 @@
-//! What the headers of disks say, which are qcow2 files.
+//! Reads and checks the qcow2 headers of disks. Blocks on datastores.
 //!
-//! Promises: a disk whose header was read keeps its data in its own file. Whoever broke out of a guest can write
-//! the name of any other there, and the next hypervisor opens that before it gives up its rights. Does not: look
-//! at what a disk stands on. Hypervisors are told that, whatever the header says. Blocks on datastores.
+//! A disk that passes the check stores its data in its own file. A compromised hypervisor could
+//! name any other file as the data file, and the next hypervisor would open it before dropping
+//! privileges.
+//!
+//! Backing files are not checked, because hypervisors are given them explicitly and ignore the
+//! header.
 
 use berth_model::Bytes;
 use std::fs::File;

@@ -1,6 +1,6 @@
-//! The one place of this crate that draws random numbers outside of ids.
+//! The only source of random numbers in this crate, apart from ids.
 //!
-//! Promises: words that no two processes draw alike. Does not: serve secrets.
+//! Values are unique across processes but not suitable as secrets.
 
 use rand::Rng as _;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Waiting until a descriptor of the kernel's has something to say.
+//! Waits for a file descriptor to become ready.
 
 use std::io;
 use std::os::fd::OwnedFd;

@@ -1,8 +1,13 @@
-//! How this host stands when it has no leader: whether it reaches anybody else.
+//! Determines this host's connectivity while it has no leader, by probing whether it can reach any
+//! other address.
 //!
-//! Promises: nothing is dialled while there is a leader, nor in the first seconds without; a refusal is an answer;
-//! the host's own addresses are none; a host that has nobody to ask does not call itself isolated. Does not: act on
-//! it. The keeper writes it into the leases, and whoever leads decides.
+//! Guarantees:
+//! - Nothing is probed while there is a leader, or in the first seconds without one.
+//! - A refused connection counts as a response.
+//! - The host's own addresses do not count.
+//! - A host with no address to probe never reports itself as isolated.
+//!
+//! The keeper writes the result into the leases, and the leader acts on it.
 
 use crate::keeper::Word;
 use crate::session::Contact;
@@ -24,6 +29,7 @@ const ANSWER_LIMIT: Duration = Duration::from_secs(2);
 /// Between rounds.
 const PAUSE: Duration = Duration::from_secs(1);
 
+/// The result of probing one address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Reply {
     Answer,

@@ -1,9 +1,12 @@
-//! Processors and NUMA nodes of this machine, as Linux shows them under `/sys/devices/system`.
+//! Reads the host's CPUs and NUMA nodes from `/sys/devices/system`.
 //!
-//! Promises: the same machine gives the same answer; a machine without that directory has no
-//! processors and no NUMA nodes here, which is an answer and no error. Only processors that this
-//! process may run on belong to a NUMA node: what it may not use, no container VM of it can.
-//! Does not: bind anything, or say how much of a node is for container VMs.
+//! Guarantees:
+//! - The result is deterministic for a host.
+//! - A host without that directory has no CPUs and no NUMA nodes here, which is not an error.
+//! - A NUMA node lists only the CPUs that this process may use, because its container VMs cannot
+//!   use any others.
+//!
+//! Binding and capacity accounting happen elsewhere.
 
 use berth_model::Bytes;
 use rustix::thread::CpuSet;

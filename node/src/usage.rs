@@ -1,7 +1,7 @@
-//! What each run of this host uses, for a leader that balances by it.
+//! Measures the resource usage of each run, for the leader's load balancing.
 //!
-//! Promises: a run is told once it was measured twice; processor time is the mean between the two, memory what its
-//! hypervisor holds at the second.
+//! A run is reported once it has two samples. CPU usage is the mean between them, and memory is the
+//! hypervisor's usage at the second.
 
 use crate::agent::ListRuns;
 use crate::clock::since_boot_ms;
@@ -18,6 +18,7 @@ use tokio::sync::watch;
 
 const PERIOD: Duration = Duration::from_secs(10);
 
+/// One usage sample.
 #[derive(Default)]
 struct Measured {
     at: Millis,

@@ -1,20 +1,24 @@
-//! Volumes on datastores: where the disks of a run lie, and whose they are.
+//! Volumes on datastores: the location and ownership of a run's disks. Blocks on datastores.
 //!
 //! ```text
-//! <datastore>/volumes/<folder>/<volume id>/volume.json    what it is, written before it has a disk
-//!                                          volume.qcow2   its disk, made by the hypervisor
-//!                                          owner.json     who wrote it last, and under which epoch of it
-//!                                          moved.json     where it is now, see `moving`
-//!                                          leaving        where a migration copied it, see `twins`
-//!                                          reverting.json it is half way back to a snapshot, see `work`
-//!                              <volume id>.lock            whose turn it is, see `turn`
+//! <datastore>/volumes/<folder>/
+//!     <volume id>/volume.json      the description, written before the disk exists
+//!                 volume.qcow2     the disk, created by the hypervisor
+//!                 owner.json       the last writer, and its volume epoch
+//!                 moved.json       the new location, see `moving`
+//!                 leaving          the target of a storage migration, see `twins`
+//!                 reverting.json   a revert to a snapshot is incomplete, see `work`
+//!     <volume id>.lock             the job lock, see `turn`
 //! ```
 //!
-//! Promises: what was written under a higher epoch is neither mounted nor deleted, nor is anything
-//! mounted that is half way back to a snapshot; such a directory can be moved or copied as it is,
-//! and tells another cell all that it needs to adopt the volume. Does not: keep two machines from
-//! one disk at once. That does its image lock, which is held when an owner is written. Blocks on
-//! datastores.
+//! Guarantees:
+//! - A volume written under a higher epoch is neither mounted nor deleted.
+//! - A partly reverted volume is not mounted.
+//! - A volume directory can be moved or copied as it is, and contains all that another cell needs
+//!   to adopt it.
+//!
+//! The disk's image lock, not this module, keeps two VMs from opening one disk. That lock is held
+//! when the owner is written.
 
 pub mod backups;
 mod moving;
@@ -42,12 +46,13 @@ const DESCRIPTION_FILE: &str = "volume.json";
 pub const DISK_FILE: &str = "volume.qcow2";
 const OWNER_FILE: &str = "owner.json";
 
+/// The contents of `volume.json`.
 #[derive(Serialize, Deserialize)]
 struct Description {
     volume: Volume,
 }
 
-/// Nobody decides by the container; it is for people.
+/// The contents of `owner.json`. The container is informational only.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Owner {
     volume_epoch: Epoch,

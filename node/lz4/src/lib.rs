@@ -1,7 +1,7 @@
-//! The LZ4 block functions of `lz4_flex`, compiled here.
+//! The LZ4 block functions of `lz4_flex`, compiled in a crate that is always optimised.
 //!
-//! They are all `#[inline]`, so they get the optimisation level of their caller. The node is not optimised in
-//! development builds, where LZ4 would then take most of the time of an image load. This crate always is.
+//! The functions are all `#[inline]`, so they get the optimisation level of their caller. The node
+//! is not optimised in development builds, where LZ4 would take most of the time of an image load.
 
 use lz4_flex::block;
 pub use lz4_flex::block::{

@@ -1,9 +1,10 @@
-//! Deletes what a container VM left on its datastore.
+//! Deletes a container VM's files from its datastore. Blocks on the datastore.
 //!
-//! Promises: the directory is gone under its name before anything in it is deleted, so that nobody
-//! meets half of it; doing it twice is as good as once, and one that a crash cut short is finished
-//! at the next start. The output stays for a moment where it is deleted: whoever is to be attached to a run
-//! that was removed when it ended may hear of it only afterwards. Blocks on the datastore.
+//! Guarantees:
+//! - The directory is renamed before its contents are deleted, so no reader sees a partial one.
+//! - Deletion is idempotent. One that a crash interrupted is finished at the next start.
+//! - The output is kept briefly, because a client may attach to a run only after it has ended and
+//!   been removed.
 
 use super::Agent;
 use crate::assignment_diff::Local;

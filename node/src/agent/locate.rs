@@ -1,4 +1,4 @@
-//! Tells streams where a container VM's latest run is, also for a while after it has ended.
+//! Locates a container VM's latest run for streams, including for a while after the run has ended.
 
 use super::Agent;
 use crate::assignment_diff::Local;

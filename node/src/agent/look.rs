@@ -1,7 +1,9 @@
-//! Finds out whether a run that is to be started ever was.
+//! Checks whether a run that is to be started was started before.
 //!
-//! Promises: a run that left anything is never called fresh; what cannot be looked at cannot be
-//! started. The container VM's directory is there afterwards, so that output can be waited for.
+//! Guarantees:
+//! - A run that left any file behind is never treated as new.
+//! - A run whose files cannot be checked is not started.
+//! - The container VM's directory exists afterwards, so readers can wait for output.
 
 use super::Agent;
 use crate::datastore::Reached;
@@ -13,7 +15,7 @@ use berth_model::{ContainerId, DatastoreId, Epoch, RunOrder};
 use std::io;
 use std::path::Path;
 
-/// The run that is asked about.
+/// Identifies the run to check.
 pub struct Wanted {
     pub container: ContainerId,
     pub epoch: Epoch,
@@ -21,7 +23,7 @@ pub struct Wanted {
     pub order: RunOrder,
 }
 
-/// What there is of it.
+/// The state in which the run was found.
 pub enum Look {
     /// Nothing: it never was.
     Fresh(Box<VmSettings>),

@@ -1,7 +1,9 @@
-//! Runs that come from other hosts and go to them, and what is told of that.
+//! Tracks runs that migrate to and from this host, and reports the outcomes.
 //!
-//! Promises: a run that left is forgotten only when nothing of it is here, so that it can come back at once; streams
-//! that ask for it are told where it went.
+//! Guarantees:
+//! - A run that migrated away is forgotten only when nothing of it remains here, so it can return
+//!   at once.
+//! - Streams that request such a run are redirected to its new host.
 
 use super::look::{Wanted, settings_of};
 use super::{Agent, BEAT};

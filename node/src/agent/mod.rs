@@ -1,25 +1,29 @@
-//! The agent: the one actor that owns every container VM of this host.
+//! The agent: the actor that owns every container VM of this host.
 //!
 //! ```text
 //!  session ─ Obey ─► assignment ┐                         ┌─► vm::start, stop, kill
 //!  VMs ───── facts ─► local ────┴─► assignment_diff ─ steps ─► discard
 //!     └────► session (reports)                            └─► facts again
-//!  streams ─ Locate ─► where a run's output lies, and its handle
+//!  streams ─ Locate ─► a run's output directory and handle
 //! ```
 //!
-//! | file | holds |
+//! | module | purpose |
 //! |---|---|
-//! | `look` | whether a run that is to be started ever was |
-//! | `reports` | facts on their way to the session |
-//! | `roll` | what a restored cell is told |
-//! | `migrations` | runs that come and go |
-//! | `discard` | deletes what a container VM left |
-//! | `locate`, `runs` | answers to those who look for one run, or after all |
-//! | `visit` | machines for looking into what does not run |
+//! | `look` | checks whether a run was started before |
+//! | `reports` | queues facts for the session |
+//! | `roll` | answers the roll call of a restored cell |
+//! | `migrations` | tracks incoming and outgoing runs |
+//! | `discard` | deletes the files of a removed container VM |
+//! | `locate`, `runs` | look up one run, or list all |
+//! | `visit` | boots VMs for offline inspection |
 //!
-//! Promises: it does what `assignment_diff` says and nothing else; no fact is lost between a VM and
-//! the session; after a restart it adopts whatever runs before it obeys anyone. Does not: decide,
-//! or wait for a disk: what blocks runs elsewhere and comes back as a message.
+//! Guarantees:
+//! - The agent executes the steps of `assignment_diff` and nothing else.
+//! - No fact is lost between a VM and the session.
+//! - After a restart, it adopts all running VMs before it applies an assignment.
+//!
+//! It makes no decisions and never waits for a disk. Blocking work runs elsewhere and returns its
+//! result as a message.
 
 mod discard;
 mod locate;
@@ -64,6 +68,7 @@ const FACTS: usize = 1024;
 /// What failed is tried again, and what was not taken is sent again, at each beat.
 const BEAT: Duration = Duration::from_secs(1);
 
+/// The parts of the node that the agent depends on.
 pub struct Surroundings {
     pub run_directory: PathBuf,
     pub datastores: ReachedReader,

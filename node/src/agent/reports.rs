@@ -1,4 +1,4 @@
-//! Facts on their way from the VMs to the session: noted, and kept until it has taken them.
+//! Records facts from the VMs and queues them until the session accepts them.
 
 use super::{Agent, let_go};
 use crate::assignment_diff::Local;
@@ -16,7 +16,7 @@ const NOT_STARTED: i32 = 128;
 /// them in the order of priorities and dependencies.
 const COLLECT_LOSSES: Duration = Duration::from_millis(500);
 
-/// Whom facts go to; until then they wait.
+/// Sets the recipient of facts. Facts are queued until then.
 #[derive(Message)]
 #[rtype(result = "()")]
 pub struct Introduce(pub Mailbox<Report>);

@@ -1,8 +1,9 @@
-//! Tells a cell that was restored what runs on this host.
+//! Answers the roll call: reports the runs of this host to a restored cell.
 //!
-//! Promises: every run is told before the answer counts as whole; while one cannot be told, because
-//! it is just being looked for or moved or its datastore is out of reach, the cell goes on waiting. Until it
-//! gives an assignment nothing is started or ended.
+//! Guarantees:
+//! - The answer is complete only when it includes every run. The cell waits while a run is being
+//!   checked or migrated, or its datastore is unreachable.
+//! - No run is started or stopped until the cell sends an assignment.
 
 use super::Agent;
 use crate::assignment_diff::Local;

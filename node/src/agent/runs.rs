@@ -1,4 +1,4 @@
-//! The runs of this host, for those who look after all of them.
+//! Lists the runs of this host for components that monitor all of them.
 
 use super::Agent;
 use crate::mailbox::Posted;

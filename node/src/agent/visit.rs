@@ -1,13 +1,18 @@
-//! Machines for looking into container VMs that do not run: the disks are those of the container, the agent
-//! runs no process of it and serves errands (`docker cp`, `diff`, `export`).
+//! Offline inspection: boots a stopped container VM with its disks but without its process, so that
+//! the guest agent can serve `docker cp`, `diff` and `export`.
 //!
 //! ```text
-//!  Visit ─► machine boots ─► errands, any number ─► nobody for [`IDLE`] ─► powered off
-//!                                                └─ the container starts or goes ─► once errands are done
+//!  request ─► VM boots ─► guest operations ─► idle timeout ─► powered off
+//!                                          └─ the container starts or is removed
+//!                                               ─► powered off once the operations finish
 //! ```
-//! Promises: a container VM never starts here while somebody is in its files, nor anybody enters while it
-//! runs. On another host the image lock of its disk says so; that host asks for the disk with a word beside
-//! it, and the visit ends as if the start were here. Does not: tell the cell; a visit is no fact.
+//!
+//! A container VM never starts on this host during an inspection, and no inspection starts while it
+//! runs. Across hosts, the disk's image lock enforces this. The other host writes a claim beside
+//! the disk, and the inspection ends as it would for a local start. An unused VM stops after
+//! [`IDLE`].
+//!
+//! Inspections are not reported to the cell.
 
 use super::Agent;
 use crate::assignment_diff::Local;
@@ -32,7 +37,7 @@ const VISITS_MAX: usize = 8;
 const MEMORY: Bytes = Bytes::mib(64);
 const SIGKILL: u8 = 9;
 
-/// Somebody wants to see the files of a container VM that does not run.
+/// Requests access to the files of a stopped container VM.
 #[derive(Clone, Message)]
 #[rtype(result = "Result<Visitor, NoVisit>")]
 pub struct Visit {
@@ -41,14 +46,14 @@ pub struct Visit {
     pub order: RunOrder,
 }
 
-/// One who is in; the machine stays as long as there is any.
+/// One user of an inspection. The VM keeps running while any guard exists.
 #[derive(Clone)]
 pub struct Visitor {
     pub machine: VmHandle,
     _inside: Arc<Inside>,
 }
 
-/// Why somebody may not enter.
+/// The reason an inspection was refused.
 pub enum NoVisit {
     /// Another can be booted once this machine is switched off.
     Closing(Box<VmHandle>),
@@ -61,6 +66,7 @@ impl From<String> for NoVisit {
     }
 }
 
+/// The shared count of an inspection's users.
 struct Inside(Arc<watch::Sender<Option<usize>>>);
 
 impl Drop for Inside {
@@ -73,7 +79,7 @@ impl Drop for Inside {
     }
 }
 
-/// A machine that serves errands.
+/// An inspection VM that serves guest operations.
 #[derive(Clone)]
 pub(super) struct Open {
     machine: VmHandle,

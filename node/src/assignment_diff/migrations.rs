@@ -1,7 +1,11 @@
-//! What to do about the migrations that an assignment orders, before anything else is done.
+//! Computes the steps for the migrations in an assignment. They precede all other steps. Pure.
 //!
-//! Promises: each is received at most once; each gets an outcome, also where nothing of its run is here; that is told
-//! once in each session. Pure. Does not: send. A run that is here hears of its order and sees to it, or ends.
+//! Guarantees:
+//! - Each migration is received at most once.
+//! - Each migration gets an outcome, even if its run is not on this host.
+//! - The outcome is reported once per session.
+//!
+//! Sending is left to the run, which either acts on its migration order or ends.
 
 use super::Local;
 use berth_model::assignment::{Assignment, VmOrder, Want};
@@ -9,13 +13,14 @@ use berth_model::migration::{MigrationNumber, MigrationOrder};
 use berth_model::{ContainerId, Epoch};
 use std::collections::BTreeMap;
 
-/// What the agent knows of a container VM's latest migration.
+/// The agent's state for a container VM's latest migration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Known {
     pub number: MigrationNumber,
     pub stage: Stage,
 }
 
+/// The progress of that migration on this host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stage {
     /// Its outcome is on its way.
@@ -24,7 +29,7 @@ pub enum Stage {
     Settled { told: bool },
 }
 
-/// For the migration that the assignment has of a container VM.
+/// An action for a container VM's assigned migration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
     /// Wait for its run.

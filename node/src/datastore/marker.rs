@@ -1,4 +1,4 @@
-//! The file that says which datastore a directory is, the same to every host.
+//! The marker file, which identifies a directory as the same datastore to every host.
 
 use super::{DatastoreError, DatastoreOptions, trouble};
 use berth_model::DatastoreId;

@@ -1,17 +1,22 @@
-//! Directories that hold images and container VMs, and which of them this host reaches.
+//! Datastores: the directories that store images and container VMs, and their reachability from
+//! this host.
 //!
 //! ```text
-//! <datastore>/berth-datastore.json    which datastore this is, the same to every host
-//! <datastore>/images/<config digest>/<format>/…    <datastore>/containers/<id>/…
-//! <datastore>/layers/<digest>/…    what images are made of
-//! <datastore>/volumes/<folder>/<id>/…    see `crate::volumes`
-//! <datastore>/leases/<host>, <host>.fences/…    see `crate::keeper`, and `locks`
-//! <datastore>/spool, trash    what is being made or deleted
+//! <datastore>/berth-datastore.json                marker: the datastore's identity on every host
+//! <datastore>/images/<config digest>/<format>/…   base disks
+//! <datastore>/containers/<id>/…                   files of container VMs
+//! <datastore>/layers/<digest>/…                   image layers
+//! <datastore>/volumes/<folder>/<id>/…             see `crate::volumes`
+//! <datastore>/leases/<host>, <host>.fences/…      see `crate::keeper`, and `locks`
+//! <datastore>/spool, trash                        files being created or deleted
 //! ```
 //!
-//! Promises: a datastore's marker is made whole or not at all, once, whoever comes first; a
-//! directory that is missing, read-only or another datastore than before is said so by name and
-//! tried again. Does not: mount anything.
+//! Guarantees:
+//! - The marker is created atomically and once, by the first host.
+//! - A directory that is missing, read-only or a different datastore than before is reported by
+//!   name and retried.
+//!
+//! Mounting is left to the operator.
 
 pub mod locks;
 mod marker;

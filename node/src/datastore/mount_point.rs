@@ -1,7 +1,9 @@
-//! Keeps a node that starts before a datastore is mounted from making a new datastore in the bare mount point.
+//! Prevents a node that starts before a datastore is mounted from creating a new datastore in the
+//! empty mount point.
 //!
-//! `<state directory>/mounts/<datastore>` names the mount point that last held the datastore. It is no symbolic link,
-//! which would lead whoever copies the state directory into `/`.
+//! `<state directory>/mounts/<datastore>` contains the mount point that last held the datastore. It
+//! is a regular file, because a tool that copies the state directory would follow a symbolic link
+//! into `/`.
 
 use super::{Datastore, DatastoreError, DatastoreOptions};
 use crate::mounts;

@@ -1,9 +1,11 @@
-//! Which of the configured datastores this host reaches, looked at again and again.
+//! Periodically probes the configured datastores and publishes the reachable ones.
 //!
-//! Promises: a datastore whose server is gone may hold up whoever touches it, but not a survey: each is looked
-//! at by a thread of its own. One that is slow again and again is said to be so, for the fleet puts nothing new
-//! there; what lies there is served as before. One that has not answered for long, or for some seconds while
-//! the keeper has lost its lease there, is gone to whatever is still to start.
+//! Guarantees:
+//! - Each datastore is probed on its own thread, so a hung server does not block a survey.
+//! - A datastore that is repeatedly slow is reported, so that the scheduler places nothing new
+//!   there. Its existing contents are still served.
+//! - New starts treat a datastore as unreachable if it has not responded for a long time, or for a
+//!   few seconds while the keeper has lost its lease there.
 
 use super::{Datastore, DatastoreError, DatastoreOptions, mount_point};
 use crate::options::Settings;
@@ -37,7 +39,7 @@ pub struct Registrar {
     publisher: watch::Sender<Arc<Reached>>,
 }
 
-/// Outcome of one look at every datastore.
+/// The result of probing every datastore once.
 pub struct Survey {
     /// Those that are reached, slow ones too.
     pub facts: BTreeMap<DatastoreId, DatastoreFacts>,
@@ -45,7 +47,7 @@ pub struct Survey {
     pub looks: Vec<Look>,
 }
 
-/// How a configured datastore was found.
+/// The status of one configured datastore.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Look {
     pub datastore: String,
@@ -101,9 +103,10 @@ impl Registrar {
     }
 }
 
+/// The result of a successful probe.
 type Found = (Arc<Datastore>, DatastoreFacts);
 
-/// One configured datastore.
+/// The probe state of one configured datastore.
 struct Watched {
     options: DatastoreOptions,
     /// See [`mount_point`].
@@ -117,12 +120,14 @@ struct Watched {
     begun: Option<Begun>,
 }
 
+/// The error of the last failed probe.
 struct Refused {
     trouble: DatastoreTrouble,
     /// As it was logged.
     text: String,
 }
 
+/// A probe that has not returned yet.
 struct Begun {
     since: Instant,
     /// How long it took, and what was found.
@@ -245,7 +250,7 @@ fn find(
     Ok((datastore, facts))
 }
 
-/// Whether a datastore is slow, by what the last surveys found.
+/// Tracks whether recent surveys found a datastore slow.
 #[derive(Default)]
 struct Pace {
     slow: bool,

@@ -1,10 +1,10 @@
-//! Disks of volumes that some process has open, and what can be done to them meanwhile.
+//! Operations on a volume's disk while a process has it open.
 //!
-//! A disk is worked on through the process that has it open, which is the machine whose guest mounts it or one
-//! without a guest. So no file is read past somebody who writes it.
+//! Every operation goes through that process, which is either the VM that mounts the disk or a
+//! process without a guest. The file is therefore never read behind a writer's back.
 //!
-//! A *mark* tells what changed in a disk since it was set. It lies in the disk, and is good as long as whoever
-//! has the disk open closes it in order.
+//! A dirty bitmap (`mark` in method names) records the changes since it was created. It is stored
+//! in the disk and stays valid as long as the disk is closed cleanly.
 
 use super::{LaunchError, MonitorError};
 use berth_model::{Bytes, VolumeSnapshot};
@@ -63,7 +63,7 @@ pub trait OpenDisk: Send + Sync {
     async fn close(&self);
 }
 
-/// What a disk held at one moment, in pieces of [`PIECE`].
+/// A point-in-time view of a disk, read in chunks of [`PIECE`].
 #[async_trait::async_trait]
 pub trait Shown: Send {
     fn size(&self) -> Bytes;

@@ -1,9 +1,9 @@
-//! What a machine does to go on at another host.
+//! The hypervisor operations for live migration.
 //!
 //! ```text
 //!  source:  send ─── state ───►  Hypervisor::receive  :target
-//!           gone_out             came_in                          both are halted, and neither holds the disks
-//!                   go_on, on one of them; the other's power is cut
+//!           gone_out             came_in       both are paused, and neither holds the disks
+//!                   go_on on one of them; the other is powered off
 //! ```
 
 use super::{GuestStream, MonitorError, RunningVm};
@@ -12,14 +12,15 @@ use berth_model::migration::Progress;
 use berth_model::{Bytes, Timestamp, VolumeId};
 use std::sync::Arc;
 
-/// A machine that waits for the state of another. It stays halted until [`Mobile::go_on`], also under the next
-/// node.
+/// A VM that waits for incoming state. It stays paused until [`Mobile::go_on`], even across a node
+/// restart.
 pub struct Awaiting {
     pub machine: Arc<dyn RunningVm>,
     /// Takes what [`Mobile::send`] gives, and is shut down behind it.
     pub state: Box<dyn GuestStream>,
 }
 
+/// The live migration operations of a VM.
 #[async_trait::async_trait]
 pub trait Mobile: Send + Sync {
     /// Whether its guest has a device to give memory back with.

@@ -1,16 +1,19 @@
-//! What runs container VMs on a host: one trait, two implementations.
+//! The hypervisor interface: one trait with two implementations.
 //!
 //! ```text
 //!  vm::actor ──► Hypervisor::prepare ──► launch ──► RunningVm ──► guest_link, ended, power_off
 //!                       (disks)            └─ after a restart of the node: adopt ─┘
 //! ```
 //!
-//! [`qemu`] runs real machines, each in a session of its own, so that they outlive the node.
-//! [`simulated`] plays scripted ones for benchmarks, simulations and the tests of the actor.
+//! [`qemu`] runs real VMs, each in its own session so that it outlives the node. [`simulated`] runs
+//! scripted VMs for benchmarks, simulations and the actor's tests.
 //!
-//! Promises: `launch` either answers with a machine or leaves nothing running; a machine is found
-//! again by its run directory alone; `ended` answers once the machine's process is gone for certain.
-//! Does not: decide anything (that is `vm::lifecycle`) or know what the guest's messages mean.
+//! Guarantees:
+//! - `launch` either returns a VM or leaves nothing running.
+//! - A VM can be adopted from its run directory alone.
+//! - `ended` returns only when the VM's process has certainly exited.
+//!
+//! Decisions belong to `vm::lifecycle`. Guest messages are not interpreted here.
 
 mod disk;
 mod mobility;
@@ -173,7 +176,7 @@ pub trait RunningVm: Mobile {
     async fn disk(&self, volume: VolumeId) -> Result<Option<Box<dyn OpenDisk>>, MonitorError>;
 }
 
-/// How a machine's process came to its end, as far as this node can tell.
+/// How a VM's process ended, as far as this node knows.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Ended {
     /// Whether the guest itself had the power switched off.

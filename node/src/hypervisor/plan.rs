@@ -1,4 +1,4 @@
-//! All that a hypervisor needs to know to start one machine, and how long it may take.
+//! The parameters and deadlines for starting one VM.
 
 use berth_model::container::{ContainerSpec, NetworkMode};
 use berth_model::{Bytes, ContainerId, Epoch, Volume};

@@ -1,10 +1,11 @@
-//! The members of an image archive, read while it comes; `manifests` says which images they are.
+//! Reads the members of an image archive as it streams in. `manifests` interprets them.
 //!
-//! Which members are layers stands at an archive's end, so whatever may be one is taken for one, into the
-//! disk of the image that the archive will turn out to hold.
+//! The manifest that identifies the layers comes at the end of an archive. Every member that could
+//! be a layer is therefore treated as one and written to the base disk under construction.
 //!
-//! Promises: a member that is missing is refused by its name; one that is no good matters only if an image
-//! needs it.
+//! Guarantees:
+//! - A missing member is reported by name.
+//! - An invalid member causes an error only if an image needs it.
 
 use super::base_disk::Disk;
 use super::layers::{self, Label, ReadLayer};

@@ -1,11 +1,14 @@
-//! An image's base disk: one squashfs beside the config, there whole or not.
+//! An image's base disk: one squashfs file beside the image config.
 //!
 //! ```text
-//!  layers ─► store: data of their files, as they come ─► finish: names, once all are there ─► publish
+//!  layers ─► store: file data, as it arrives ─► finish: names, after the last layer ─► publish
 //! ```
-//! Promises: what stands under an image's id is complete and on the disk; whoever else makes the
-//! same image at the same time, on this host or another, one of them wins and both see a whole one;
-//! a failure leaves nothing behind.
+//!
+//! Guarantees:
+//! - A directory under an image's id is complete and durable.
+//! - If several hosts or threads build the same image at once, one wins and all see a complete
+//!   image.
+//! - A failure leaves nothing behind.
 
 use crate::datastore::{Datastore, read_bounded, write_durably};
 use crate::images::LoadError;
@@ -29,7 +32,7 @@ const BASE: &str = "base.squashfs";
 /// Version of [`Record`].
 const FORMAT: u16 = 1;
 
-/// Kept beside the base disk.
+/// Metadata stored beside the base disk.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
     format: u16,
@@ -54,7 +57,7 @@ pub fn document(datastore: &Datastore, image: ImageId) -> io::Result<Vec<u8>> {
     read_bounded(&datastore.image(image).join(CONFIG))
 }
 
-/// One that is being made. It is nobody's until its layers are known.
+/// A base disk under construction. It belongs to no image until its layers are known.
 pub struct Disk {
     pub datastore: Arc<Datastore>,
     pub host: HostId,

@@ -1,16 +1,21 @@
-//! Deletes images and layers that nobody needs any more.
+//! Garbage collection of unused images and layers.
 //!
 //! ```text
-//!  needed ──► not needed: marked ── marked for the time of grace ──► moved aside, still marked? ──► gone
-//!     ▲              │                                                       │ no
-//!     └── found by a load, pull or save: the mark goes ◄─────────────────────┘ moved back
+//!  needed ──► unused: marked ── grace period passes ──► moved aside, still marked? ──► deleted
+//!     ▲              │                                              │ no
+//!     └── used by a load, pull or save: unmarked ◄──────────────────┘ moved back
 //! ```
-//! Promises: what the fleet needs stays, and so does what running work says it uses; what nobody needs any
-//! more stays for a time of grace, which is short once the datastore is nearly full, and then goes oldest
-//! first until there is room; where an image did not fit, all goes whose short grace is over. On a
-//! datastore that many hosts reach, one collects at a time, also what lost hosts had in work. All times are
-//! of the datastore's own clock.
-//! Does not: know what is needed; the fleet says so.
+//!
+//! Guarantees:
+//! - Images that the fleet needs, or that running work has declared in use, are kept.
+//! - An unused image is kept for a grace period.
+//! - On a nearly full datastore the grace period is short, and images are deleted oldest first
+//!   until there is enough space.
+//! - After an image did not fit, everything past the short grace period is deleted.
+//! - Only one host collects on a shared datastore at a time. It also deletes the unfinished work of
+//!   lost hosts.
+//!
+//! All times come from the datastore's clock. The caller supplies the list of needed images.
 
 use super::{LoadError, base_disk, config, draft, spool::trouble};
 use crate::datastore::Datastore;
@@ -261,6 +266,7 @@ fn bytes_in(directory: &Path) -> io::Result<u64> {
     Ok(bytes)
 }
 
+/// The exclusive right to collect on a datastore.
 struct Lease<'a> {
     _file: File,
     /// By the clock of the datastore.

@@ -1,7 +1,8 @@
-//! The part of an image's config document that berth needs.
+//! Parses the parts of an image config that berth needs. Pure.
 //!
-//! Promises: the id is the digest of the document to the letter; an image for another platform, or
-//! one without its layers' digests, is refused. Pure.
+//! Guarantees:
+//! - The image id is the digest of the exact document.
+//! - An image for another platform, or without layer digests, is rejected.
 
 use crate::images::LoadError;
 use berth_model::image::ImageConfig;

@@ -1,8 +1,10 @@
-//! What is being made for a datastore: a directory in its spool that vanishes unless it is moved into
-//! place, whole.
+//! A staging directory in a datastore's spool. It is deleted unless it is moved into place
+//! atomically.
 //!
-//! Promises: two hosts that make the same thing at once both end with a whole one; a crash leaves only
-//! a directory in the spool, which [`sweep`] takes away, or [`sweep_lost`] if its host never comes back.
+//! Guarantees:
+//! - Two hosts that create the same object at once both end up with a complete one.
+//! - A crash leaves only a directory in the spool. [`sweep`] removes it, or [`sweep_lost`] if the
+//!   host never returns.
 
 use crate::datastore::{Datastore, sync_directory};
 use berth_model::HostId;
@@ -14,6 +16,7 @@ use std::time::{Duration, SystemTime};
 /// A host whose lease has been silent for so long is not waited for.
 const LOST: Duration = Duration::from_secs(24 * 3600);
 
+/// A staging directory that is removed on drop.
 pub struct Draft {
     pub path: PathBuf,
 }

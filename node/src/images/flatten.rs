@@ -1,4 +1,4 @@
-//! Layers into one tree: what is left of them once each hides what it hides of those below.
+//! Merges layers into one tree, applying each layer's whiteouts to the layers below.
 
 use crate::images::layers::ReadLayer;
 use crate::images::squashfs::Extent;

@@ -1,7 +1,7 @@
-//! Packs with gzip on several processors at once.
+//! Parallel gzip compression.
 //!
-//! The stream is cut into pieces that know nothing of each other, as pigz does with `-i`; it is one member,
-//! which every reader of gzip reads. Promises: the same bytes however many processors there are.
+//! The stream is split into independent chunks, as in `pigz -i`. The result is a single gzip member
+//! that any reader accepts. The output does not depend on the number of CPUs.
 
 use flate2::{Compress, Compression, Crc, FlushCompress};
 use std::io::{self, Read, Write};

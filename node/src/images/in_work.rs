@@ -1,4 +1,4 @@
-//! Images that are being made, so that nobody makes one beside another.
+//! Per-image locks that prevent concurrent builds of the same image.
 
 use super::{LoadError, Watcher};
 use berth_model::{DatastoreId, EndpointId, ImageId};
@@ -7,9 +7,10 @@ use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::sync::Notify;
 
-/// An image on its way to a datastore; with an endpoint, what that one alone waits for.
+/// An image and its datastore. A key with an endpoint blocks only that endpoint.
 pub type Making = (DatastoreId, ImageId, Option<EndpointId>);
 
+/// The image builds in progress.
 #[derive(Default)]
 pub struct InWork {
     images: Mutex<BTreeSet<Making>>,
@@ -46,7 +47,7 @@ impl InWork {
     }
 }
 
-/// One's own turn to make an image; others have it once this is dropped.
+/// The exclusive right to build an image, released on drop.
 pub struct Turn {
     in_work: Arc<InWork>,
     image: Making,

@@ -1,8 +1,9 @@
-//! Work on bytes while they come, in a thread of its own: what comes in pieces is read there as one
-//! stream.
+//! Processes incoming chunks as one byte stream on a dedicated thread.
 //!
-//! Promises: whoever sends is held back to the pace of the work; dropped, the work ends; a stream that
-//! its sender gave up ends with an error and never as a shorter one.
+//! Guarantees:
+//! - The sender is throttled to the speed of the worker.
+//! - Dropping the handle cancels the work.
+//! - An abandoned stream ends with an error and never looks like a shorter stream.
 
 use super::watcher::CancelOnDrop;
 use super::{LoadError, Watcher};
@@ -14,7 +15,7 @@ use tokio::sync::{mpsc, oneshot};
 /// Pieces that wait for the work.
 const PIECES: usize = 4;
 
-/// Work that blocks. It has begun.
+/// A running blocking task.
 pub struct Work<T> {
     outcome: oneshot::Receiver<Result<T, LoadError>>,
     _cancelled: CancelOnDrop,
@@ -52,6 +53,7 @@ pub struct Intake<T> {
     work: Work<T>,
 }
 
+/// A chunk of input, or the end of the input.
 enum Piece {
     Bytes(Vec<u8>),
     End,
@@ -83,7 +85,7 @@ impl<T: Send + 'static> Intake<T> {
     }
 }
 
-/// The bytes as the work reads them.
+/// The worker's reader for the incoming bytes.
 pub struct Feed {
     pieces: mpsc::Receiver<Piece>,
     piece: Vec<u8>,

@@ -1,12 +1,16 @@
-//! Layers on a datastore: each once, as it came, under the digest of what it unpacks to.
+//! Layer storage. Each layer is stored once, as received, under the digest of its uncompressed
+//! contents.
 //!
 //! ```text
-//!  archive or registry ─► take: kept, unpacked, digested, files to the disk ─► ReadLayer
-//!                               (draft)                                          │ publish
+//!  archive or registry ─► take: store, unpack, hash, write the file's data  ─► ReadLayer
+//!                               (staging)                                        │ publish
 //!                                 <datastore>/layers/<diff id>/{blob, layer.json} ◄┘
 //! ```
-//! Promises: a layer that stands there is whole and what its name says, so that an image can be saved
-//! and pushed again to the bit. Does not: say who needs it; the configs of images on the datastore do.
+//!
+//! A stored layer is complete and matches its name, so an image can be saved and pushed bit for
+//! bit.
+//!
+//! References are not tracked here. The image configs on the datastore list the layers in use.
 
 use super::base_disk::Disk;
 use super::draft::{Draft, settle};
@@ -36,7 +40,7 @@ const BUFFER: usize = 256 << 10;
 /// Bytes after which the disk is told to begin.
 const PIECE: u64 = 4 << 20;
 
-/// Kept beside the blob.
+/// Metadata stored beside the blob.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
     format: u16,
@@ -146,7 +150,7 @@ impl<W: io::Write> io::Write for Digesting<W> {
     }
 }
 
-/// How a layer is called while it is read: in errors, and in progress.
+/// The names of a layer in errors and in progress reports.
 #[derive(Clone, Debug)]
 pub struct Label {
     pub name: String,
@@ -296,7 +300,7 @@ pub fn publish(datastore: &Datastore, layers: &[Arc<ReadLayer>]) -> io::Result<(
     fresh.last_key_value().map_or(Ok(()), |(id, _)| settle(datastore, &datastore.layer(*id)))
 }
 
-/// What is in a layer.
+/// The parsed contents of a layer.
 struct Content {
     id: LayerId,
     size: Bytes,
@@ -346,7 +350,7 @@ impl Content {
     }
 }
 
-/// Writes what is read through it to the layer's blob.
+/// A reader that copies its data to the layer's blob.
 struct Keeping<R> {
     source: R,
     file: File,

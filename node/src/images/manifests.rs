@@ -1,10 +1,10 @@
-//! The images that the manifests of an archive describe.
+//! Finds the images in an archive from its manifests. Reads `manifest.json`, as written by
+//! `docker save` and skopeo, and the `index.json` of OCI layouts.
 //!
-//! Reads what `docker save` and skopeo write (`manifest.json`) and OCI layouts (`index.json`).
-//!
-//! Promises: an archive without images, with a member missing, or with a member that is not what its digest
-//! says is refused with that member's name; of one image for several platforms the one that fits our guests
-//! best is taken.
+//! Guarantees:
+//! - An archive without images is rejected.
+//! - A member that is missing or does not match its digest is reported by name.
+//! - For a multi-platform image, the best match for the guests is selected.
 
 use super::archive::{Archive, DEPTH_MAX};
 use super::{LoadError, config};
@@ -14,7 +14,7 @@ use serde::Deserialize;
 use sha2::{Digest as _, Sha256};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// One image as the archive describes it.
+/// One image as described by the archive.
 pub struct Candidate {
     pub references: Vec<String>,
     /// The config document to the letter.

@@ -1,17 +1,22 @@
-//! Archives in, base disks out.
+//! The image store: turns archives and registry pulls into layers and base disks.
 //!
 //! ```text
-//!  archive ─► archive: members ───┐                              ┌─► layers/<digest>/ ─► save, push
-//!  registry ─► pull: blobs ───────┼─► layers: kept, checked, ────┤
-//!  container, tar ─► recipe ──────┘   their files to the disk    └─► squashfs: data
+//!  archive ─► members ───────────┐                              ┌─► layers/<digest>/ ─► save, push
+//!  registry ─► blobs ────────────┼─► layers: store, verify, ────┤
+//!  commit, import ─► new layer ──┘   write file data            └─► squashfs: data
 //!            config (id), all layers ─► flatten: tree ─► squashfs: names ─► images/<id>/<format>/
 //! ```
 //!
-//! Promises: an image is on a datastore whole and checked, or not at all; its disk grows while its layers
-//! come, and lacks only their names once the last is there; an image that is there already is not made
-//! again, and nobody waits for another's download; a client that leaves stops the work. Everything that
-//! blocks runs off the actors' threads. Does not: record images in the fleet; whoever asked for the load
-//! does. `collect` deletes what the fleet does not need any more.
+//! Guarantees:
+//! - An image on a datastore is complete and verified.
+//! - The base disk is written while the layers arrive. Only the names remain to be written after
+//!   the last layer.
+//! - An existing image is not built again, and no request waits for an unrelated download.
+//! - A client that disconnects cancels its work.
+//! - Blocking work runs off the actor threads.
+//!
+//! The caller records images in the fleet. `collect` deletes the images that the fleet no longer
+//! needs.
 
 mod archive;
 mod base_disk;
@@ -125,7 +130,7 @@ pub struct Progress {
     pub total: Bytes,
 }
 
-/// What became of an archive: the images before a failure stand.
+/// The result of loading an archive. Images loaded before a failure remain.
 #[derive(Debug)]
 pub struct Outcome {
     pub loaded: Vec<LoadedImage>,
@@ -190,7 +195,7 @@ impl Loader {
     }
 }
 
-/// An archive that is coming in, and is read meanwhile. Dropped, it is gone.
+/// An archive that is parsed while it is received. Dropping it discards the data.
 pub struct Incoming {
     loader: Loader,
     shelf: Shelf,
@@ -251,7 +256,7 @@ impl Incoming {
     }
 }
 
-/// Counted as long as it is there, however the work ends.
+/// Counts a load as active until it is dropped.
 struct Running(IntGauge);
 
 impl Running {

@@ -1,7 +1,7 @@
-//! How archives and layers are compressed, which one sees by their first bytes: not at all, or with gzip,
-//! bzip2, xz or zstd.
+//! Detects the compression of archives and layers from their first bytes, and decompresses them:
+//! none, gzip, bzip2, xz or zstd.
 //!
-//! Promises: to unpack them takes bounded memory, whatever they claim to need.
+//! Decompression uses bounded memory, whatever the stream requests.
 
 use bzip2::bufread::BzDecoder;
 use flate2::bufread::GzDecoder;
@@ -24,6 +24,7 @@ const MAGICS: [(Packing, &[u8]); 4] = [
     (Packing::Bzip2, b"BZh"),
 ];
 
+/// A compression format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Packing {

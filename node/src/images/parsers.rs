@@ -1,5 +1,5 @@
-//! Made-up bytes against image archives, which come from whoever may load images, and against what lies
-//! beside layers.
+//! Fuzz tests for image archives, which come from any user who may load images, and for layer
+//! records.
 
 use super::archive::Archive;
 use super::base_disk::Disk;

@@ -1,10 +1,14 @@
-//! Images from a registry: manifest, config, the layers that are missing, a base disk.
+//! Pulls an image from a registry: the manifest, the config and the missing layers, then builds the
+//! base disk.
 //!
-//! Promises: nothing is believed that does not have its digest; layers come three at a time, and one
-//! whose connection breaks goes on where it stood; what has come of a layer is in the base disk already,
-//! and layers that were on the datastore are put there meanwhile; pulls of one image by one endpoint at
-//! once do the work once; a registry that is slow holds up nobody but the endpoint that named it; an
-//! image that is up to date costs one HEAD request.
+//! Guarantees:
+//! - All content is verified against its digest.
+//! - Three layers download at a time, and an interrupted download resumes.
+//! - Layers are written to the base disk as they arrive, and layers already on the datastore are
+//!   added concurrently.
+//! - Concurrent pulls of one image by one endpoint share the work.
+//! - A slow registry delays only the endpoint that uses it.
+//! - An up-to-date image costs one HEAD request.
 
 use super::base_disk::{self, Disk};
 use super::intake::{Intake, Work};
@@ -35,10 +39,10 @@ const PIECE: usize = 1 << 20;
 /// Layers by the digests that a manifest has of them.
 type ByBlob = BTreeMap<BlobDigest, Arc<ReadLayer>>;
 
-/// An image that is on the datastore.
+/// An image that exists on the datastore.
 type Stored = (config::Described, Vec<ImageLayer>);
 
-/// How a transfer goes on.
+/// A progress event of a pull or push.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Told {
     /// The registry has the image of this tag or digest.
@@ -60,7 +64,7 @@ pub enum TransferError {
     Here(#[from] LoadError),
 }
 
-/// Who hears of a transfer.
+/// The receiver of transfer events.
 #[derive(Clone)]
 pub(super) struct Listener(pub mpsc::Sender<Told>);
 
@@ -321,7 +325,7 @@ async fn find(
     blocking(move || Ok(shelf.image(&described))).await
 }
 
-/// All layers of an image, lowest first, and how those are called that came.
+/// All layers of an image, lowest first, and the labels of those that were downloaded.
 struct Fetched {
     layers: Vec<Arc<ReadLayer>>,
     new: Vec<String>,

@@ -1,7 +1,7 @@
-//! What recent pulls found, so that the next pull of a name needs only a HEAD request.
+//! A cache of recent pulls, so that pulling a name again needs only a HEAD request.
 //!
-//! Kept in memory and by endpoint: a registry that merely claims a digest must not lead one tenant
-//! to the image config of another.
+//! The cache is in memory and keyed by endpoint. A registry that merely claims a digest must not
+//! give one tenant access to another tenant's image config.
 
 use berth_model::{BlobDigest, EndpointId, ImageId};
 use std::collections::VecDeque;
@@ -12,6 +12,7 @@ const ENTRIES_MAX: usize = 4096;
 /// The endpoint, and `name:tag` or `name@digest`.
 pub type Key = (EndpointId, String);
 
+/// The result of a recent pull.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Pulled {
     /// Of the manifest or index that the name led to.

@@ -1,7 +1,8 @@
-//! Images to a registry: the layers that it lacks, the config, a manifest.
+//! Pushes an image to a registry: the missing layers, the config and a manifest. Three layers
+//! upload at a time.
 //!
-//! Promises: a layer that came packed goes out as the same bytes, so that a registry which has it takes
-//! nothing twice; one that came plain is packed the same way each time. Three layers go at once.
+//! A layer that arrived compressed is sent as the same bytes, so a registry that has it skips the
+//! upload. An uncompressed layer is compressed deterministically.
 
 use super::layers::StoredLayer;
 use super::pull::{Listener, Told, TransferError};

@@ -1,5 +1,5 @@
-//! Images that are made here: of one more layer, over those of another image or of none. So come
-//! `docker import` and `docker commit`.
+//! Creates an image by adding one layer to an existing image or to nothing. This implements
+//! `docker commit` and `docker import`.
 
 use super::base_disk::Disk;
 use super::intake::{Intake, Work};
@@ -11,7 +11,7 @@ use berth_model::stream::{ImageRecipe, LoadedImage};
 use serde_json::Value;
 use std::sync::Arc;
 
-/// An image whose new layer is coming in. Dropped, it is gone.
+/// An image whose new layer is being received. Dropping it discards the data.
 pub struct Recipe {
     inner: Arc<Inner>,
     shelf: Shelf,

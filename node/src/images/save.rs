@@ -1,7 +1,9 @@
-//! Images as one archive, as `docker save` of Docker Engine 28 writes it: an OCI layout that also has
-//! the older `manifest.json`, so that both kinds of `docker load` read it.
+//! Writes images as one archive, in the format of Docker Engine 28's `docker save`. That is an OCI
+//! layout plus the older `manifest.json`, so both kinds of `docker load` accept it.
 //!
-//! Promises: loading it gives the same ids; a layer that several images have is in it once.
+//! Guarantees:
+//! - Loading the archive yields the same image ids.
+//! - A layer shared by several images is included once.
 
 use super::layers::StoredLayer;
 use super::{LoadError, base_disk, config};
@@ -21,7 +23,7 @@ const LAYER: &str = "application/vnd.oci.image.layer.v1.tar";
 const CONFIG: &str = "application/vnd.oci.image.config.v1+json";
 const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
 
-/// How layers are in the archive.
+/// The encoding of layers in the archive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Form {
     /// As `docker save` has them.
@@ -30,7 +32,7 @@ pub enum Form {
     Stored,
 }
 
-/// An image that is to be saved, and where it is.
+/// An image to save, and its location.
 pub struct Source {
     pub datastore: Arc<Datastore>,
     pub image: ImageId,
@@ -51,7 +53,7 @@ impl Blob {
     }
 }
 
-/// All that the archive will hold; nothing is written yet.
+/// The planned contents of an archive, before anything is written.
 pub struct Saving {
     blobs: BTreeMap<String, Blob>,
     files: BTreeMap<&'static str, Value>,
@@ -195,7 +197,7 @@ fn member(path: &str, kind: TarKind) -> TarEntry {
     TarEntry { mtime: 0, ..berth_tar::entry(path, kind) }
 }
 
-/// Hands on what is written, piece by piece.
+/// A writer that forwards its data in chunks.
 struct Pieces {
     sink: mpsc::Sender<Vec<u8>>,
     held: Vec<u8>,

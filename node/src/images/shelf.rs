@@ -1,8 +1,9 @@
-//! A datastore as one endpoint may use it: bytes are shared by all, but to know a digest is not to have
-//! what it names.
+//! One endpoint's view of the images on a datastore. Storage is shared, but knowing a digest does
+//! not grant access to its contents.
 //!
-//! Promises: a layer that another endpoint brought counts as missing until this one has shown all of its
-//! bytes too, in an archive or through a registry. So no made-up manifest gets at another tenant's files.
+//! A layer stored by another endpoint counts as missing until this endpoint has supplied all of its
+//! bytes, from an archive or a registry. A forged manifest therefore cannot expose another tenant's
+//! files.
 
 use super::config::{self, Described};
 use super::layers::StoredLayer;
@@ -15,6 +16,7 @@ use std::fs::File;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+/// A datastore as seen by one endpoint.
 #[derive(Clone)]
 pub struct Shelf {
     pub datastore: Arc<Datastore>,

@@ -1,7 +1,9 @@
-//! What is needed of an archive but is no layer: kept in a file without a name on the datastore.
+//! Buffers the archive members that are not layers in an anonymous file on the datastore. Blocks on
+//! the disk.
 //!
-//! Promises: the file is gone with the process, however that ends; sections may be read by many at once.
-//! Blocks on the disk.
+//! Guarantees:
+//! - The file disappears when the process exits, for any reason.
+//! - Sections can be read concurrently.
 
 use super::squashfs::StoreError;
 use crate::datastore::{Datastore, is_full};
@@ -61,7 +63,7 @@ pub(super) fn nameless(directory: &Path) -> io::Result<File> {
     Ok(file)
 }
 
-/// A part of a file, read from its start; clones start where the original stands.
+/// A reader for a range of a file. A clone starts at the original's position.
 #[derive(Clone)]
 pub struct Section {
     file: Arc<File>,

@@ -1,11 +1,13 @@
-//! The file system that results when layers are laid over each other, as names and inodes without
-//! data.
+//! The file tree that results from stacking layers: names and inodes, without data. Does no I/O.
 //!
-//! Promises: whiteouts and opaque marks hide what lower layers hold and never what their own layer
-//! holds, in whatever order a layer lists them; a hard link keeps naming the inode that it named
-//! when its layer was laid, also after its target was replaced; parents that are symbolic links are
-//! followed inside the image, never out of it; names are below the image's root, and one that climbs out
-//! of it with `..` is refused; what a tree takes in memory is bounded. Does no IO.
+//! Guarantees:
+//! - Whiteouts and opaque markers hide only entries of lower layers, regardless of their order
+//!   within a layer.
+//! - A hard link keeps the inode that it referred to when its layer was applied, even if the target
+//!   is replaced later.
+//! - Symbolic links in parent directories are resolved within the image.
+//! - A path that escapes the image root with `..` is rejected.
+//! - Memory use is bounded.
 
 use berth_tar::{TarEntry, TarKind};
 use std::collections::{BTreeMap, BTreeSet};
@@ -44,7 +46,7 @@ pub enum TreeError {
     TooMany,
 }
 
-/// Where an inode was written: its data is read from there again.
+/// The location from which an inode's data is read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Source {
     pub layer: usize,

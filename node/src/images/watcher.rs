@@ -1,4 +1,4 @@
-//! Who waits for work on images, as the work sees them.
+//! Progress reporting and cancellation for image work.
 
 use super::{LoadError, Progress};
 use berth_model::Bytes;
@@ -19,7 +19,7 @@ impl Drop for CancelOnDrop {
     }
 }
 
-/// The other side of a load, as the work sees it.
+/// The worker's handle to the client of a load.
 pub struct Watcher {
     sender: mpsc::Sender<Progress>,
     cancelled: Arc<AtomicBool>,

@@ -1,9 +1,13 @@
-//! The node's look for fences, between saving a run's settings and launching its machine.
+//! The node's fence check, made after saving a run's settings and before launching its VM. Blocks
+//! on datastores.
 //!
-//! The node locks the run's directory and then looks for fences; the keeper leaves a copy of each fence and then
-//! looks for locks and processes. So a fenced run is either refused here, or waited for there.
+//! The node locks the run directory and then checks for fences. The keeper writes a copy of each
+//! fence and then checks for locks and processes. A fenced run is therefore either refused by the
+//! node or awaited by the keeper.
 //!
-//! Promises: only datastores that the run needs anyway are touched; a lock ends with its node. Blocks.
+//! Guarantees:
+//! - Only datastores that the run needs anyway are accessed.
+//! - The lock is released when the node exits.
 
 use super::decide::RunId;
 use super::fences;
@@ -19,7 +23,7 @@ use std::path::{Path, PathBuf};
 /// In the host's run directory: whose it is.
 const HOST_FILE: &str = "host";
 
-/// No fence named the run. To be held until its machine is launched, or will not be.
+/// Proof that no fence lists the run. Hold it until the launch has finished or been abandoned.
 #[derive(Debug)]
 #[must_use]
 pub struct Admission {

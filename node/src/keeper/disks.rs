@@ -1,12 +1,15 @@
-//! Where the disks of a run lie: as its settings say, but for volumes that were moved while it ran.
+//! The locations of a run's disks: those in its settings, updated for volumes that moved during the
+//! run.
 //!
 //! ```text
-//! <run>/<id>/<epoch>/copy.<serial>     link to the disk that a volume is being mirrored to
-//! <run>/<id>/<epoch>/disk.<serial>     the same, once the machine goes on with that alone
-//! <run>/<id>/<epoch>/exactly-one       it has become that while it ran
+//! <run>/<id>/<epoch>/copy.<serial>     link to the target disk of a volume mirror
+//! <run>/<id>/<epoch>/disk.<serial>     the same link, after the VM has switched to that disk
+//! <run>/<id>/<epoch>/exactly-one       the run became exactly-one after it started
 //! ```
 //!
-//! Promises: a disk is named before the machine writes it; no link is followed, so no datastore is touched.
+//! Guarantees:
+//! - A disk is recorded before the VM writes to it.
+//! - Links are never followed, so no datastore is accessed.
 
 use super::admission::found;
 use crate::vm::VmSettings;

@@ -1,12 +1,14 @@
-//! Fences as files, one each.
+//! Fence files, one per fence. Blocks on the datastore.
 //!
 //! ```text
-//! <datastore>/leases/<host>.fences/<number>     written by any witness, deleted by the host's keeper
-//! <run>/fences/<datastore's name>/<number>      what the keeper has seen there, for the node
+//! <datastore>/leases/<host>.fences/<number>   written by any witness, deleted by the host's keeper
+//! <run>/fences/<datastore name>/<number>      the keeper's local copy, for the node
 //! ```
 //!
-//! Promises: a fence appears whole and never changes; it is on the disk when [`write`] answers; one that cannot be
-//! read is an error, never passed over. Blocks for as long as the datastore does.
+//! Guarantees:
+//! - A fence appears atomically and never changes.
+//! - It is durable when [`write`] returns.
+//! - An unreadable fence is an error and is never skipped.
 
 use crate::datastore::{read_bounded, sync_directory, write_durably};
 use berth_model::HostId;

@@ -1,13 +1,17 @@
-//! The lease file of one host on one datastore: a counter that changes while the host lives.
+//! The lease file of one host on one datastore: a counter that changes while the host is alive.
+//! Blocks on the datastore.
 //!
 //! ```text
 //! length u16 | envelope { host, boot, counter, duration, standing, obeyed } | zeros up to 512 bytes
 //! ```
 //!
-//! Promises: a renewal is one write of one sector to the same file, on the disk before it counts; a reader that
-//! meets a write in progress finds a wrong checksum and looks again; it reads past this host's caches where the
-//! file system lets it. A lease of version 1 is none, for its keeper obeys no fences; nor is an empty file, which
-//! is how one is withdrawn. Blocks for as long as the datastore does.
+//! Guarantees:
+//! - A renewal is a single one-sector write in place, and counts only once it is durable.
+//! - A reader that overlaps a write sees a bad checksum and retries.
+//! - Reads bypass the host's caches if the file system allows it.
+//!
+//! A version 1 lease counts as absent, because its keeper does not apply fences. An empty file is a
+//! withdrawn lease and also counts as absent.
 
 use super::decide::Millis;
 use berth_model::HostId;
@@ -30,6 +34,7 @@ const SECTOR: usize = 512;
 /// Readings that may each meet a write.
 const TRIES: usize = 3;
 
+/// The contents of a lease file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lease {
     pub host: HostId,

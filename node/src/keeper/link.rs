@@ -1,7 +1,10 @@
-//! The node's side of the link to the keeper: its standing out, the keeper's status in.
+//! The node's client for the keeper: sends the host's connectivity and receives the keeper's
+//! status.
 //!
-//! Promises: a fenced run is asked to stop once, and killed when the keeper says that its grace is over. Fences
-//! count as strong only while a keeper says so.
+//! Guarantees:
+//! - A fenced run gets one stop request, and is killed when the keeper reports that its grace
+//!   period is over.
+//! - Fences count as strong only while a keeper reports them as strong.
 
 use super::decide::{LeaseState, RunId};
 use super::{FromKeeper, Status, ToKeeper, Word, socket};
@@ -20,6 +23,7 @@ use tokio::sync::watch;
 
 const PERIOD: Duration = Duration::from_millis(500);
 
+/// The state of the node's connection to the keeper.
 pub struct Attendant {
     pub run_directory: PathBuf,
     /// What the keeper is told.

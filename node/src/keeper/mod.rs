@@ -1,18 +1,22 @@
-//! The keeper: a process of its own that renews this host's lease on every datastore, halts what it can no longer
-//! vouch for, and ends what is fenced.
+//! The keeper: a separate process that renews this host's lease on every datastore, freezes runs
+//! whose leases are about to expire, and kills fenced runs.
 //!
 //! ```text
-//!  writer, a thread a datastore: lease, then fences ─►┐          ┌─► process: freeze, thaw, kill
-//!  survey, a thread: what runs here ─────────────────►├─ decide ─┼─► writers: renewals
-//!  link: what the node says ─────────────────────────►│          ├─► link: status, runs to stop
-//!  the clock, ten times a second ────────────────────►┘          └─► watchdog, a thread
+//!  writer thread per datastore: lease, fences ─►┐          ┌─► process: freeze, thaw, kill
+//!  survey thread: the runs of this host ───────►├─ decide ─┼─► writers: renewals
+//!  link: messages from the node ───────────────►│          ├─► link: status, runs to stop
+//!  clock: ten ticks a second ──────────────────►┘          └─► watchdog thread
 //! ```
-//! The node's own part is [`attend`], [`admit`] and what `disks` is told.
 //!
-//! Promises: it goes on without the node and without any scheduler; no disk holds up its clock, and a datastore
-//! that hangs holds up no other. One that is told to end leaves nothing frozen and disarms its watchdog. Does
-//! not: read other hosts' leases (`crate::witness`); halt anything while it is dead itself, which is what a
-//! watchdog is for.
+//! The node's side consists of [`attend`], [`admit`] and the records in `disks`.
+//!
+//! Guarantees:
+//! - The keeper works without the node and without any scheduler.
+//! - Disk I/O never blocks its clock, and a hung datastore does not block the others.
+//! - On shutdown it leaves no run frozen and disarms the watchdog.
+//!
+//! `crate::witness` reads the leases of other hosts. A dead keeper cannot freeze anything, so the
+//! watchdog covers that case.
 
 mod admission;
 pub mod decide;
@@ -89,6 +93,7 @@ pub enum KeeperError {
     NoWayOut(PathBuf),
 }
 
+/// An input to the keeper's main loop.
 enum Event {
     /// No fences if it failed.
     Renewed {
@@ -133,7 +138,7 @@ pub async fn run(options: Options, shutdown: impl Future<Output = ()>) -> Result
     Ok(())
 }
 
-/// Carries out what [`Keeper`] decides.
+/// Executes the decisions of [`Keeper`].
 struct Shell {
     keeper: Keeper,
     datastores: Vec<String>,
@@ -250,7 +255,8 @@ impl Shell {
                     (_, Step::Kill) => {
                         status.kills += 1;
                         tracing::error!(%container, %epoch,
-                            "killed a run that is fenced, or frozen while the keeper shuts down");
+                            "killed a run that is fenced, or has no \
+                            valid lease while the keeper stops");
                     }
                 }
             }

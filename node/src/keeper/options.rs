@@ -1,4 +1,4 @@
-//! What an operator tells a keeper.
+//! The keeper's configuration.
 
 use crate::datastore::DatastoreOptions;
 use crate::options::{OptionsError, absolute, word};

@@ -1,9 +1,11 @@
-//! A hypervisor's process as the keeper holds it: frozen, thawed, killed, and seen to be so.
+//! The keeper's handle to a hypervisor process: freezes, thaws and kills it, and verifies the
+//! result.
 //!
-//! The freezer of its control group halts it where there is one of version 2, else SIGSTOP does.
+//! It uses the cgroup v2 freezer if there is one, and SIGSTOP otherwise.
 //!
-//! Promises: signals go through a pidfd, so never to a stranger; a step asks nothing of any file system but the
-//! kernel's own.
+//! Guarantees:
+//! - Signals go through a pidfd, so they never reach an unrelated process.
+//! - Only the kernel's own file systems are accessed.
 
 use super::decide::{RunId, Step};
 use crate::hypervisor::qemu::{self, confinement};
@@ -17,6 +19,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 const FREEZER: &str = "cgroup.freeze";
 
+/// A hypervisor process found by the keeper.
 #[derive(Debug)]
 pub(super) struct Process {
     pid: u32,

@@ -1,4 +1,4 @@
-//! The keeper's side of the link to the node, and what the two say to each other.
+//! The keeper's server for the node, and the messages between the two.
 
 use super::Event;
 use super::decide::Judgement;
@@ -32,6 +32,7 @@ pub enum FromKeeper {
     Status(Status),
 }
 
+/// The node's periodic message to the keeper.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Word {
     pub standing: Standing,
@@ -39,6 +40,7 @@ pub struct Word {
     pub lease_seconds: Option<u32>,
 }
 
+/// The keeper's status, as reported to the node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Status {
     pub judgement: Judgement,

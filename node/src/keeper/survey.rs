@@ -1,7 +1,7 @@
-//! The thread that finds this host's runs in the run directory, without the node.
+//! The thread that finds this host's runs in the run directory, independently of the node.
 //!
-//! Promises: no datastore is touched; what is not known counts against a run: one whose settings cannot be read is
-//! exactly-one, and one with a disk at an unknown place has one on every datastore.
+//! It accesses no datastore and treats unknowns conservatively. A run with unreadable settings
+//! counts as exactly-one. A run with a disk at an unknown location depends on every datastore.
 
 use super::admission::{found, is_admitted};
 use super::decide::{Activity, Run, RunId, Survey};
@@ -35,6 +35,7 @@ pub(super) struct Surveyor {
     known: BTreeMap<RunId, Known>,
 }
 
+/// The cached settings of one run.
 struct Known {
     /// Inode and time of the file that `settings` are from.
     version: (u64, i64, i64),

@@ -1,8 +1,10 @@
-//! The kernel's watchdog: it resets the host when the keeper cannot keep what its leases promise.
+//! The kernel watchdog, which resets the host if the keeper cannot honour its leases.
 //!
-//! Promises: its timeout is set anew with each feeding, so that it runs out before a lease does that an executing
-//! run depends on. A device that cannot be set so is fed all the same, and makes no promise strong. Only
-//! [`Watchdog::disarm`] disarms it: a keeper that crashes has to be back within seconds.
+//! Guarantees:
+//! - Each feed sets the timeout so that it expires before any lease that an executing run depends
+//!   on.
+//! - A device whose timeout cannot be set that way is still fed, but fences stay weak.
+//! - Only [`Watchdog::disarm`] disarms it, so a crashed keeper must restart within seconds.
 
 use super::KeeperError;
 use super::decide::Millis;
@@ -31,6 +33,7 @@ pub(super) struct Watchdog {
     pub is_strong: bool,
 }
 
+/// A command for the watchdog thread.
 enum Order {
     ResetAt(Millis),
     Disarm,

@@ -1,8 +1,12 @@
-//! The thread that renews one lease and then looks for fences; only it waits for that datastore.
+//! The thread that renews the lease on one datastore and then reads its fences. Only this thread
+//! blocks on that datastore.
 //!
-//! Promises: a renewal counts only on the datastore that was there at first, not on a bare mount point. Where the
-//! datastore is too full for the lease it is withdrawn, which vouches as well as a renewal, for nobody can see it
-//! end. Does not: make a directory a datastore; the node does.
+//! Guarantees:
+//! - A renewal counts only on the original datastore, never on an empty mount point.
+//! - If the datastore is too full for the lease, the lease is withdrawn. That is as safe as a
+//!   renewal, because no witness can see it expire.
+//!
+//! Initialising a datastore is left to the node.
 
 use super::decide::Renewal;
 use super::lease::{self, Lease, OBEYED_MAX};
@@ -17,6 +21,7 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc::{SyncSender, sync_channel};
 use tokio::sync::mpsc;
 
+/// The state of one lease writer thread.
 struct Writer {
     options: DatastoreOptions,
     host: HostId,

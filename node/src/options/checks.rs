@@ -1,4 +1,4 @@
-//! Rules that options are held to, each refusal with the name of the option. Pure.
+//! Validation rules for options. Every error names the option. Pure.
 
 use super::{
     BackupStoreOptions, CloneOptions, Closed, HypervisorKind, Options, OptionsError, Settings,

@@ -1,10 +1,10 @@
-//! What a node is told by its configuration, and the settings that come of it.
+//! The node's configuration. [`Options`] is the file format, and [`Settings`] is the validated form
+//! that the node's components use. `checks` holds the validation rules and `settings` the
+//! conversion.
 //!
-//! Promises: every option is honoured or refused with the name of the option; unknown ones are
-//! refused. [`Options`] is what a file may say, [`Settings`] is what the parts of the node take.
-//! Does not: look at the machine; a directory that is missing is reported when it is first used.
+//! Every option is either honoured or rejected by name. Unknown options are rejected.
 //!
-//! What a file may say stands here, the rules that it is held to in `checks`, what comes of it in `settings`.
+//! The host is not inspected here. A missing directory is reported when it is first used.
 
 mod checks;
 pub mod replicas;

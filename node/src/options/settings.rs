@@ -1,4 +1,4 @@
-//! Options that were checked, in the units and types that the parts of the node take.
+//! Validated options, in the units and types that the node's components use.
 
 use super::{
     BackupStoreOptions, CloneOptions, DeadlineOptions, GuestEgress, HypervisorKind, Limits,
@@ -63,7 +63,7 @@ pub struct Settings {
     pub syslog: SyslogOptions,
 }
 
-/// What no guest reaches, beside hosts and schedulers of the cell.
+/// Destinations that guests may not reach, in addition to the cell's hosts and schedulers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Closed {
     pub addresses: BTreeSet<IpAddr>,

@@ -1,4 +1,4 @@
-//! Reading a log file off the actors' thread, and finding borders of records in it.
+//! Reads a log file off the actor thread and finds record boundaries in it.
 
 use berth_wire::record::{HEADER, PAYLOAD_MAX, Record, RecordReader};
 use std::fs::File;
@@ -18,7 +18,7 @@ pub struct LogFile {
     file: Arc<File>,
 }
 
-/// What a file looks like from outside.
+/// The metadata of a log file.
 #[derive(Clone, Copy, Debug)]
 pub struct Shape {
     pub length: u64,

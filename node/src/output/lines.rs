@@ -1,4 +1,5 @@
-//! Lines in output that comes in pieces: each stream has its own, they count together.
+//! Splits chunked output into lines. Each stream is split separately, and lines are counted across
+//! streams.
 
 use super::Piece;
 use berth_model::stream::OutputStream;

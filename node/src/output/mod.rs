@@ -1,15 +1,19 @@
-//! Output of container VMs, read from the files that QEMU appends to.
+//! Reads the output of container VMs from the log files that QEMU appends to.
 //!
 //! ```text
 //! <datastore>/containers/<id>/log.<epoch>     records of one run, see `berth_wire::record`
 //! ```
-//! [`Reader`] gives one run, as attach wants it: from its first byte or from now, until its end.
-//! [`Logs`] gives all runs of a container VM, as `docker logs` wants them.
 //!
-//! Promises: the file is the only truth, so a reader needs no running VM and no memory of an earlier one;
-//! who is attached gets every byte or an error; a file that a guest damaged ends with an error, never with
-//! made-up bytes.
-//! Does not: write. [`trim`] lets go of what is too old and nobody needs, see [`Readers`].
+//! [`Reader`] reads one run for attach, from its first byte or from the current end, until the run
+//! ends. [`Logs`] reads all runs of a container VM for `docker logs`.
+//!
+//! Guarantees:
+//! - The file is the only source, so a reader needs neither a running VM nor any earlier state.
+//! - An attached client gets every byte or an error.
+//! - A file corrupted by a guest yields an error, never invented bytes.
+//!
+//! This module does not write output. [`trim`] discards old output that no reader needs (see
+//! [`Readers`]).
 
 mod file;
 mod lines;
@@ -33,7 +37,7 @@ use berth_wire::record::RecordError;
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 
-/// A piece of output, as the guest wrote it.
+/// A chunk of output, as the guest wrote it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Piece {
     pub stream: OutputStream,

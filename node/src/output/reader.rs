@@ -1,4 +1,4 @@
-//! One run's output, from a border of records to the run's end.
+//! Reads one run's output, from a record boundary to the end of the run.
 
 use super::file::{LogFile, blocking};
 use super::watch::Watch;
@@ -9,7 +9,7 @@ use berth_wire::record::{Record, RecordReader, Stream};
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// See the folder's story. Dropping it costs nothing.
+/// A reader of one run's output (see the parent module). It can be dropped at any time.
 #[derive(Debug)]
 pub struct Reader {
     directory: PathBuf,

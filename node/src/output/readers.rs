@@ -1,9 +1,12 @@
-//! Who reads a run's output while it is written, and from where on they still need it.
+//! Tracks the clients attached to a run's output and their read positions.
 //!
-//! Promises: nobody who is attached and reads on loses what is trimmed away meanwhile. The log grows instead,
-//! at most to the end of its guest's credit, and there the process waits as on a full pipe. One who has stopped
-//! reading is waited for only while that costs no more than the log may have anyway.
-//! Does not: know of those who read logs, where what is old may be missing.
+//! Guarantees:
+//! - Trimming never discards output that an active attached client still needs. The log grows
+//!   instead, up to the guest's credit, and then the process blocks as on a full pipe.
+//! - A client that has stopped reading is waited for only while the log stays within its normal
+//!   limit.
+//!
+//! Clients of `docker logs` are not tracked and may miss old output.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
@@ -25,7 +28,7 @@ struct Attached {
     before: Option<u64>,
 }
 
-/// How far one who is attached has read. Nobody waits for it any more when this is dropped.
+/// The read position of an attached client. Dropping it stops the log from waiting for that client.
 #[derive(Debug)]
 pub struct Place(Arc<AtomicU64>);
 

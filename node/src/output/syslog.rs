@@ -1,12 +1,16 @@
-//! Sends a run's lines to a syslog server as well.
+//! Forwards a run's output lines to a syslog server.
 //!
 //! ```text
-//! <datastore>/containers/<id>/syslog.<epoch>     how far the log beside it was sent
+//! <datastore>/containers/<id>/syslog.<epoch>     the log offset sent so far
 //! ```
-//! Promises: reads the log like any other reader, so a server that is slow or away holds nobody up, and
-//! what it missed is sent once it is back; after a restart of the node it goes on where it was, also if the
-//! run has ended; nothing goes to this host itself, or next to it, but where its operator says so. Does not:
-//! hear whether a datagram arrived.
+//!
+//! Guarantees:
+//! - The forwarder reads the log like any other reader, so a slow or unreachable server blocks
+//!   nothing. Missed lines are sent when the server returns.
+//! - Forwarding resumes at the saved offset after a node restart, even if the run has ended.
+//! - Nothing is sent to this host or a link-local address unless the operator allows it.
+//!
+//! Delivery of datagrams is not confirmed.
 
 use super::file::blocking;
 use super::{Piece, Reader, Readers, log_path};
@@ -149,8 +153,8 @@ pub async fn forward(
     sent.upto(reader.offset()).await;
 }
 
-/// How far the log was sent. Written over in place and never flushed: a host that loses its power may send a
-/// little again.
+/// The saved offset. It is overwritten in place and never synced, so a few lines may be resent
+/// after a power loss.
 struct Sent(Option<Arc<File>>);
 
 impl Sent {
@@ -185,7 +189,7 @@ impl Sent {
 
 type Line = (OutputStream, u64, Vec<u8>);
 
-/// Lines that have begun and not ended, one a stream.
+/// The incomplete last line of each stream.
 #[derive(Default)]
 struct Halves {
     stdout: Vec<u8>,
@@ -266,6 +270,7 @@ enum Connection {
     Stream(UnixStream),
 }
 
+/// A reconnecting sender to one syslog server.
 struct Link {
     to: Syslog,
     named: bool,

@@ -1,10 +1,12 @@
-//! Keeps logs at the size that they may have, while they are written and read.
+//! Keeps logs within their size limit while they are written and read.
 //!
-//! QEMU appends to the file of a run and readers know their place in it by offset. So nothing is renamed
-//! or moved: what is too old becomes a hole at the file's beginning, up to a border of records.
+//! QEMU appends to a run's file and readers track offsets in it, so the file is never rotated.
+//! Instead, a hole is punched from the start of the file to a record boundary.
 //!
-//! Promises: what is kept is the newest, in whole records; a datastore that cannot make holes keeps all,
-//! and its writers come to the end of their credit as before.
+//! Guarantees:
+//! - The newest output is kept, in whole records.
+//! - A datastore that cannot punch holes keeps everything, and its writers eventually run out of
+//!   credit.
 
 use super::{Readers, file, log_path};
 use berth_model::Epoch;
@@ -18,7 +20,7 @@ use std::path::Path;
 const RUNS_MAX: usize = 256;
 const BLOCK: u64 = 512;
 
-/// What there is of a log.
+/// The range of a log that still holds data.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Extent {
     /// Border of the first record that is kept.

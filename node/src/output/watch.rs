@@ -1,7 +1,7 @@
-//! Waiting until a log grows or its run ends, without looking again and again.
+//! Waits until a log grows or its run ends.
 //!
-//! inotify tells where it works. It knows nothing of writes on other hosts, and a process has only so many
-//! instances of it, so every wait also ends by time and the caller looks for itself.
+//! It uses inotify where possible. inotify misses writes from other hosts, and its instances are
+//! limited, so every wait also has a timeout after which the caller checks the file.
 
 use rustix::fs::inotify;
 use std::os::fd::OwnedFd;
@@ -14,6 +14,7 @@ const SAFETY: Duration = Duration::from_secs(1);
 /// Without: how often is looked.
 const BEAT: Duration = Duration::from_millis(20);
 
+/// A watch on one log file.
 #[derive(Debug)]
 pub struct Watch {
     events: Option<AsyncFd<OwnedFd>>,

@@ -1,4 +1,4 @@
-//! Blobs of a repository: layers and configs, down and up.
+//! Downloads and uploads a repository's blobs: layers and configs.
 
 use super::patience::Sending;
 use super::session::read_document;
@@ -10,7 +10,7 @@ use reqwest::header::{CONTENT_LENGTH, CONTENT_TYPE, LOCATION, RANGE};
 use reqwest::{Body, Method, Response, StatusCode, Url};
 use sha2::{Digest as _, Sha256};
 
-/// What became of the wish to have a blob in the registry.
+/// The result of starting a blob upload.
 pub enum Begun {
     /// It is there: taken from the other repository that was named.
     Mounted,

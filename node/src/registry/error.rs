@@ -1,4 +1,4 @@
-//! Why a registry did not do what it was asked for, in the words of Docker Engine, which clients know.
+//! Registry errors, worded as in Docker Engine because clients match the texts.
 
 use super::{patience, retry};
 use berth_model::registry::{RegistryTrouble, Repository};

@@ -1,7 +1,10 @@
-//! Manifests of images and lists of them, of Docker and OCI.
+//! Image manifests and manifest lists, in Docker and OCI formats.
 //!
-//! Promises: a manifest is what its digest says; of a list the entry that fits linux/amd64 best is
-//! taken. Does not: read the first, unsigned-for-long format, which registries have given up.
+//! Guarantees:
+//! - A manifest matches its digest.
+//! - From a list, the best match for linux/amd64 is selected.
+//!
+//! The schema 1 format, which registries have dropped, is not supported.
 
 use super::platform::{Fit, PLATFORM, PlatformOf};
 use super::session::read_document;

@@ -1,14 +1,19 @@
-//! Image registries: the distribution protocol, as a client.
+//! A client for image registries (the OCI distribution protocol).
 //!
 //! ```text
-//!  Registries ── open(repository, credentials) ──► Session ──► manifests, blobs, uploads
-//!     │ mirrors, certificates, proxy                  │ 401: a token, once, and again
-//!     └ one HTTP client a way of trusting             └ every answer is held against its digest
+//!  Registries ── open(repository, credentials) ──► session ──► manifests, blobs, uploads
+//!     │ mirrors, certificates, proxy                  │ on 401: fetch a token and retry once
+//!     └ one HTTP client per TLS configuration         └ verify content against its digest
 //! ```
-//! Promises: credentials go to the registry that was asked for and to whom it names for tokens, never
-//! into a log or an error; manifests are what their digest says; no registry leads this node to itself.
-//! Does not: know datastores or images; `images` does. A client of our own because progress, resuming,
-//! mirrors and Docker's words of refusal need every answer as it comes.
+//!
+//! Guarantees:
+//! - Credentials go only to the requested registry and its token service, never into a log or an
+//!   error.
+//! - Manifests match their digests.
+//! - A registry cannot direct this node to its own host.
+//!
+//! `images` handles datastores and images. The client is hand-written because progress reports,
+//! resumption, mirrors and Docker's error texts need access to every raw response.
 
 mod blobs;
 mod error;
@@ -69,7 +74,7 @@ struct Inner {
     known: Mutex<Vec<Known>>,
 }
 
-/// A registry that was asked before.
+/// A registry that was contacted before.
 struct Known {
     host: String,
     insecure: bool,
@@ -78,7 +83,7 @@ struct Known {
     transport: Transport,
 }
 
-/// One way to a registry.
+/// One route to a registry.
 #[derive(Clone)]
 struct Way {
     /// `https://registry.example`, without a slash at the end.

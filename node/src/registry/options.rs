@@ -1,4 +1,4 @@
-//! What a node is told of registries.
+//! The node's registry configuration.
 
 use serde::{Deserialize, Serialize};
 use std::net::IpAddr;

@@ -1,9 +1,15 @@
-//! Where a registry may send this node: its redirects, upload addresses and token services.
+//! Restricts the destinations that a registry can send this node to: redirects, upload URLs and
+//! token services.
 //!
-//! Tenants choose the registry, so its answers are untrusted, even on loopback, where a container
-//! can publish a port. Promises: a registry cannot choose a request to this host, where a caller
-//! without credentials may count as the local user, or to a link-local address; nor one in plain
-//! HTTP to another machine. Only `registries.insecure` makes exceptions.
+//! Tenants choose the registry, so its responses are untrusted. That includes registries on
+//! loopback, where a container can publish a port.
+//!
+//! Guarantees:
+//! - A registry cannot direct a request to this host, where a caller without credentials may count
+//!   as the local user.
+//! - It cannot direct a request to a link-local address, or over plain HTTP to another machine.
+//!
+//! Only `registries.insecure` makes exceptions.
 
 use super::{RegistryError, RegistryOptions};
 use berth_model::BlobDigest;
@@ -13,6 +19,7 @@ use std::error::Error;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
+/// The kind of request that a destination is checked for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Access {
     /// A redirected GET or HEAD, without credentials.
@@ -112,8 +119,8 @@ pub fn is_near_address(address: IpAddr) -> bool {
     link_local || address.is_loopback() || address.is_unspecified()
 }
 
-/// Looks names up for the HTTP client. It judges the addresses that are connected to, so a name
-/// cannot pass a check with one address and then resolve to another.
+/// The HTTP client's DNS resolver. It checks the addresses that are actually connected to, so a
+/// name cannot pass with one address and then resolve to another.
 #[derive(Clone)]
 pub struct Lookup {
     /// Names that may have any address, also one of this host.

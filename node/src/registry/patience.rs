@@ -1,7 +1,7 @@
-//! How long a registry may say nothing.
+//! Idle timeouts for registry requests.
 //!
-//! The HTTP client's own bounds count from when a request begins: a blob that takes a minute to send would
-//! never arrive. Here a request ends once neither side moves.
+//! The HTTP client's own timeouts run from the start of a request, so they would abort a long blob
+//! transfer. Here a request fails only when no data moves in either direction.
 
 use super::RegistryError;
 use bytes::Bytes;
@@ -14,7 +14,7 @@ const SILENCE: Duration = Duration::from_secs(60);
 /// A registry that has all of a blob may take so long to look at it.
 const DIGESTION: Duration = Duration::from_secs(900);
 
-/// How much of a request's body has not been taken yet, in bytes.
+/// The number of request body bytes not yet sent.
 #[derive(Clone)]
 pub struct Sending(watch::Sender<u64>);
 

@@ -1,11 +1,11 @@
-//! What an image of a list is for, and how well that fits our guests.
+//! The platform of an image in a manifest list, and how well it matches the guests.
 
 use serde::Deserialize;
 
 /// What container VMs run.
 pub const PLATFORM: &str = "linux/amd64";
 
-/// As lists of images write it, in registries and in archives.
+/// A platform, as written in manifest lists of registries and archives.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 pub struct PlatformOf {
     #[serde(default)]
@@ -16,7 +16,7 @@ pub struct PlatformOf {
     pub variant: String,
 }
 
-/// How well an entry of a list fits our guests; the best is the smallest.
+/// How well a list entry matches the guests. Smaller is better.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Fit {
     /// Every guest has these instructions.

@@ -1,4 +1,4 @@
-//! When to repeat a request that a registry was too busy for. Pure.
+//! The retry policy for requests that a busy registry rejected. Pure.
 
 use super::RegistryError;
 use berth_model::Timestamp;

@@ -1,4 +1,4 @@
-//! Questions to one repository: the way that answers is kept, and so is what was shown to get in.
+//! Requests to one repository. A session remembers the working route and its authorisation.
 
 use super::outward::Access;
 use super::patience::{self, Sending};
@@ -15,10 +15,10 @@ use std::sync::{Mutex, PoisonError};
 /// Tags that one repository may list.
 const TAGS_MAX: usize = 10_000;
 
-/// Makes a request for a way, by its client and base.
+/// Builds a request from a route's HTTP client and base URL.
 type Make<'a> = &'a (dyn Fn(&Client, &str) -> RequestBuilder + Send + Sync);
 
-/// What a session may do.
+/// The operations that a session may perform.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Purpose {
     Pull,
@@ -50,6 +50,7 @@ impl Purpose {
     }
 }
 
+/// An authorised connection to one repository.
 pub struct Session {
     ways: Vec<Way>,
     /// The first that is still worth asking.

@@ -1,4 +1,4 @@
-//! What to show a registry that asks who is there: a token from where it points, or name and password.
+//! Registry authentication: a bearer token from the registry's token service, or basic credentials.
 
 use super::RegistryError;
 use super::outward::Access;
@@ -9,7 +9,7 @@ use reqwest::header::{AUTHORIZATION, HeaderMap, HeaderValue, WWW_AUTHENTICATE};
 use reqwest::{Client, RequestBuilder, Url};
 use serde::Deserialize;
 
-/// Who asks, and for what.
+/// The credentials and scope of a token request.
 pub struct Applicant<'a> {
     /// None for a mirror: it is another's machine.
     pub credentials: Option<&'a Credentials>,
@@ -38,7 +38,7 @@ pub async fn authorize(
     token_of(&super::session::read(response, 1 << 20).await?)
 }
 
-/// What a registry wants to be shown.
+/// The authentication that a registry requires.
 enum Wanted {
     /// Name and password, as they are written in the header.
     Password(HeaderValue),

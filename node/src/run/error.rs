@@ -1,4 +1,4 @@
-//! Why a node cannot run, and what its operator can do about it.
+//! Errors that prevent a node from running, with advice for the operator.
 
 use crate::facts::FactsError;
 use crate::hypervisor::LaunchError;

@@ -1,4 +1,4 @@
-//! The hypervisor that the settings ask for: what confines its processes, and which machines it makes ahead.
+//! Creates the configured hypervisor, with its confinement and its warm pool.
 
 use super::blocking;
 use crate::facts::FactsError;

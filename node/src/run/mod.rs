@@ -1,8 +1,9 @@
-//! The node process: makes every part, in an order in which each finds what it needs, and waits.
+//! The node process: starts every component in dependency order and waits for shutdown.
 //!
-//! Promises: what runs is adopted before anybody is obeyed; whatever is wrong with the
-//! configuration or the host is said before the first session. At the end container VMs go on; the
-//! next node adopts them.
+//! Guarantees:
+//! - Running VMs are adopted before any assignment is applied.
+//! - Configuration and host errors are reported before the first session.
+//! - Container VMs keep running after shutdown, and the next node process adopts them.
 
 mod error;
 mod hypervisor;

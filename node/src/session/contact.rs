@@ -1,4 +1,4 @@
-//! What the session shows those beside it: the witness, and who tells the keeper how this host stands.
+//! The session state shared with the witness and with the connectivity check for the keeper.
 
 use super::{KeptFile, Session, State};
 use crate::mailbox::Posted;
@@ -12,6 +12,7 @@ use std::sync::Arc;
 
 pub const TERMS: KeptFile<Terms> = KeptFile::new("terms", Format(0x4e07));
 
+/// The session's current contact with a leader.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Contact {
     pub has_leader: bool,
@@ -23,14 +24,15 @@ pub struct Contact {
     pub schedulers: Vec<SocketAddr>,
 }
 
-/// What stays of a [`Watch`].
+/// The parts of a [`Watch`] that are saved.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Terms {
     pub lease_seconds: u32,
     pub landmarks: Vec<String>,
 }
 
-/// Sightings or usage. They go to a leader that has sent a [`Watch`], or nowhere: newer ones follow.
+/// Lease sightings or usage to send. They are dropped unless the leader has sent a [`Watch`],
+/// because newer ones follow.
 #[derive(Debug, Message)]
 #[rtype(result = "()")]
 pub struct Testify(pub FromNode);

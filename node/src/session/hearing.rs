@@ -1,4 +1,4 @@
-//! What the session does with each thing that a scheduler says.
+//! Handles each inbound message from a scheduler.
 
 use super::obedience::{Verdict, Welcome};
 use super::{HEARTBEAT, Orders, Session, State};

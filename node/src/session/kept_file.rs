@@ -1,9 +1,8 @@
-//! Small things that a session keeps on the host's disk for the node's next start: the highest obeyed
-//! generation, so that it does not obey a leader of the past, and what the cell said of its schedulers.
+//! Small state files that a session saves for the node's next start. One holds the highest applied
+//! generation, which protects against a stale leader. Another holds the cell's scheduler addresses.
 //!
-//! Promises: a file is whole or the one before, whatever happens. It is written a moment after its
-//! content came, and nobody waits for that: after a power loss nothing runs that an old assignment
-//! could double.
+//! Files are replaced atomically. They are written in the background shortly after a change. That
+//! is safe, because after a power loss no VM is running that an old assignment could duplicate.
 
 use super::obedience::Floor;
 use berth_model::session::Schedulers;
@@ -22,6 +21,7 @@ pub const SCHEDULERS: KeptFile<Schedulers> = KeptFile::new("schedulers", Format(
 
 const VERSION: u16 = 1;
 
+/// One state file of the session.
 pub struct KeptFile<T> {
     name: &'static str,
     format: Format,

@@ -1,8 +1,10 @@
-//! The tasks behind one connection to a scheduler: they dial, read and write; the session actor
-//! thinks.
+//! The tasks that dial, read and write one connection to a scheduler. The logic is in the session
+//! actor.
 //!
-//! Promises: the actor hears of the connection's end once; when the actor drops its sender,
-//! everything is closed. Messages are read only as fast as the actor takes them.
+//! Guarantees:
+//! - The actor is notified once when the connection ends.
+//! - Dropping the actor's sender closes the connection.
+//! - Messages are read only as fast as the actor accepts them.
 
 use super::route::{FIRST_WAIT, LONGEST_WAIT};
 use super::{Heard, Session, What};

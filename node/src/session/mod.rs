@@ -1,5 +1,5 @@
-//! The session with the leader: one actor that dials the schedulers until one welcomes it, and then
-//! says that the host lives, hears what it should run, and reports what it saw.
+//! The session with the leader. One actor dials the schedulers until one welcomes it. It then sends
+//! heartbeats, receives assignments and reports facts.
 //!
 //! ```text
 //!            wait over            TLS and Hello done           Welcome
@@ -8,12 +8,15 @@
 //!     └─────────────────────┴─────────────────────────────┴──────────────────────┘
 //! ```
 //!
-//! Dialling, beats and reports stand here; what becomes of a scheduler's messages is in `hearing`.
+//! This file handles dialling, heartbeats and reports. `hearing` handles the scheduler's messages.
 //!
-//! Promises: facts reach the log in order and are sent again until they are kept; an assignment is
-//! obeyed only if it is not older than one before; the agent hears of the end of a session, and
-//! does nothing more on its account until the next one's first assignment. Does not: decide what to
-//! run (`assignment_diff`) or hold container VMs (the agent).
+//! Guarantees:
+//! - Facts reach the log in order and are resent until they are committed.
+//! - An assignment older than one already applied is rejected.
+//! - The agent is notified when a session ends, and takes no further action on its assignment until
+//!   the next session sends one.
+//!
+//! `assignment_diff` decides what to run, and the agent owns the container VMs.
 
 mod contact;
 mod hearing;
@@ -57,7 +60,7 @@ const WELCOME_TIMEOUT: Duration = Duration::from_secs(10);
 /// A report that is not kept by then is sent again on the same link.
 const REPORT_TIMEOUT_BEATS: u32 = 10;
 
-/// What the session needs of its surroundings.
+/// The parts of the node that the session depends on.
 pub struct Surroundings {
     pub tls: Tls,
     /// Configured ones. Where all of them are, the cell tells.
@@ -86,7 +89,8 @@ pub struct Report(pub Vec<Fact>);
 #[rtype(result = "()")]
 pub struct FactsGathered(pub Box<HostFacts>);
 
-/// From the tasks that serve one connection; `attempt` tells theirs from an earlier one's.
+/// An event from the tasks of one connection. `attempt` distinguishes it from events of earlier
+/// connections.
 #[derive(Debug, Message)]
 #[rtype(result = "()")]
 pub(crate) struct Heard {
@@ -125,7 +129,7 @@ pub struct Session {
     too_early: bool,
 }
 
-/// What outlives the process.
+/// The session state that survives a restart.
 struct Files {
     floor: watch::Sender<Option<Floor>>,
     schedulers: watch::Sender<Option<Schedulers>>,

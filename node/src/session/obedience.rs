@@ -1,10 +1,13 @@
-//! Which assignment is obeyed: the newest that the cell's leader gave, never an older one.
+//! The generation check: only the newest assignment from the cell's leader is applied. Pure. The
+//! caller saves the [`Floor`] on disk.
 //!
-//! Promises: an update that does not fit changes nothing; a generation below one that was obeyed
-//! before is refused, also after a restart of the node, as long as the cell is of the same
-//! incarnation. A cell in another incarnation, or another cell, does not know what runs here: it is
-//! obeyed only once that was told and is in its log. One in an earlier incarnation is not obeyed.
-//! Pure; the caller keeps the [`Floor`] on disk.
+//! Guarantees:
+//! - An update that does not match the current assignment changes nothing.
+//! - Within one incarnation of a cell, a generation below one already applied is rejected, even
+//!   after a node restart.
+//! - A later incarnation, or another cell, does not know this host's runs. Its assignments are
+//!   applied only after the roll call answer is in its log.
+//! - Assignments from an earlier incarnation are rejected.
 
 use berth_model::assignment::{Assignment, AssignmentUpdate, UpdateError};
 use berth_model::{CellId, Generation, Incarnation};
@@ -12,7 +15,7 @@ use berth_wire::codec;
 use berth_wire::planted::{self, Bug};
 use serde::{Deserialize, Serialize};
 
-/// The highest generation that was obeyed, and whose it was.
+/// The highest applied generation, and the cell it came from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Floor {
     pub cell: CellId,
@@ -20,6 +23,7 @@ pub struct Floor {
     pub generation: Generation,
 }
 
+/// The state of the generation check.
 #[derive(Debug, Default)]
 pub struct Obedience {
     floor: Option<Floor>,
@@ -28,7 +32,7 @@ pub struct Obedience {
     untold: bool,
 }
 
-/// What a welcome comes to.
+/// The result of checking a leader's welcome.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Welcome {
     /// By the cell as it was.
@@ -39,6 +43,7 @@ pub enum Welcome {
     Past,
 }
 
+/// The result of checking an assignment.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Verdict {
     /// This is the assignment now.

@@ -1,11 +1,11 @@
-//! What the session tells the agent, and what the agent has yet to hear.
+//! Messages from the session to the agent.
 
 use crate::mailbox::Mailbox;
 use actix::Message;
 use berth_model::Assignment;
 use std::sync::Arc;
 
-/// To the agent.
+/// A message from the session to the agent.
 #[derive(Clone, Debug, Message)]
 #[rtype(result = "()")]
 pub enum Orders {
@@ -17,7 +17,7 @@ pub enum Orders {
     AnswerRoll,
 }
 
-/// The newest orders, while the agent's mailbox is too full for them.
+/// The newest orders, held while the agent's mailbox is full.
 #[derive(Debug, Default)]
 pub(super) struct Untold(Option<Orders>);
 

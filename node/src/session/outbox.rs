@@ -1,8 +1,10 @@
-//! Facts that no leader has acknowledged, numbered from 1 for each start of the node process.
+//! Facts that no leader has acknowledged yet, numbered from 1 at each start of the node. Pure.
 //!
-//! Promises: facts leave in the order in which they came, none is dropped before it is kept, and
-//! after a new session all that are not kept are sent again. Few reports are under way at once;
-//! what comes meanwhile goes together in the next. Pure.
+//! Guarantees:
+//! - Facts are sent in order, and none is dropped before it is committed.
+//! - A new session resends all uncommitted facts.
+//! - Few reports are in flight at once. Facts that arrive meanwhile are batched into the next
+//!   report.
 
 use berth_model::report::{Fact, Report};
 use std::collections::VecDeque;

@@ -1,11 +1,15 @@
-//! Which schedulers to dial next, in which order, and how long to wait before.
+//! Decides which schedulers to dial, in which order, and after what delay. Pure. The caller adds
+//! jitter.
 //!
-//! Promises: a replica that another named as leader is dialled at once and alone; otherwise all are,
-//! each with a head start over the next; every one that answers is heard once without waiting, after that
-//! waits grow up to a second; a named leader that is none does not make two replicas send us back and
-//! forth without a wait; a leader whose session broke comes last, for its host may swallow what is sent,
-//! and the others may not have noticed. Configured replicas of which the cell does not speak any more
-//! come after all others. Pure: the caller adds the jitter.
+//! Guarantees:
+//! - A replica named as the leader is dialled at once and alone. Otherwise all replicas are
+//!   dialled, with staggered starts.
+//! - Each replica that responds is tried once without delay. After that the delay grows to one
+//!   second.
+//! - Wrong leader hints cannot cause a redirect loop without delay.
+//! - A leader whose session broke is dialled last, because its host may be dropping packets before
+//!   the other replicas notice.
+//! - Configured replicas that the cell no longer lists come after all others.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -14,6 +18,7 @@ use std::time::Duration;
 pub const FIRST_WAIT: Duration = Duration::from_millis(100);
 pub const LONGEST_WAIT: Duration = Duration::from_secs(1);
 
+/// The dialling order and back-off state.
 #[derive(Debug)]
 pub struct Route {
     configured: Vec<(u64, SocketAddr)>,
@@ -32,6 +37,7 @@ pub struct Route {
     attempts: usize,
 }
 
+/// The replicas to dial next, and the delay before dialling.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Attempt {
     /// Never empty.

@@ -1,4 +1,4 @@
-//! How far a session has come; the picture is in the module above.
+//! The states of a session. The parent module has the diagram.
 
 use berth_model::session::FromNode;
 use tokio::sync::mpsc;

@@ -1,10 +1,14 @@
-//! Attaches a client to one run: its output from the log, and stdin to its process.
+//! Attaches a client to one run: streams output from the log, and stdin to the process.
 //!
-//! Promises: output is read from the file at the client's pace, and a client gets all of it or an error;
-//! one that stops reading holds up neither the process nor anybody else, one that is slow the process
-//! alone, and only when it is as far behind as a log may be long (see [`crate::output::Readers`]); stdin
-//! waits for the process; a client that leaves closes stdin where the container VM was asked to do that.
-//! Of a run that moves the client is told where to read on, and is given back what the run did not get.
+//! Guarantees:
+//! - Output is read at the client's pace, and the client gets all of it or an error.
+//! - A client that stops reading blocks neither the process nor other clients.
+//! - A slow client blocks only the process, and only when it is a full log size behind (see
+//!   [`crate::output::Readers`]).
+//! - Stdin is subject to backpressure from the process.
+//! - A disconnect closes stdin if the container VM is configured that way.
+//! - If the run migrates, the client is told where to continue, and undelivered stdin is returned
+//!   to it.
 
 use super::logs::as_output;
 use super::{Close, Surroundings, close, locate, moved, refuse, send};

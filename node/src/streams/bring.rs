@@ -1,12 +1,14 @@
-//! Images that lie on one datastore and are needed on another: copied from there, by this host if it
-//! reaches both, else from a node that reaches the other.
+//! Copies an image from one datastore to another. This host copies it directly if it reaches both,
+//! and otherwise fetches it from a node that reaches the source.
 //!
 //! ```text
 //!  scheduler ─ BringImage ─► this node ─ SaveImages ─► a node that has it
 //!                             └─ load ◄── one archive ──┘
 //! ```
-//! Promises: those who want the same image on the same datastore at once wait for one copy; it is checked
-//! as any archive is, and layers arrive packed as they were.
+//!
+//! Guarantees:
+//! - Concurrent requests for the same image and datastore share one copy.
+//! - The image is verified like any archive, and layers keep their compression.
 
 use super::images::{blocking, failed};
 use super::{Close, Surroundings, close, hello, reach, refuse, send};

@@ -1,4 +1,5 @@
-//! What goes straight to a container VM and is answered at once: signals, terminal sizes, samples.
+//! Direct requests to a container VM with immediate responses: signals, terminal sizes and
+//! statistics.
 
 use super::logs::left;
 use super::{Close, Surroundings, close, locate, refuse, send, send_link};

@@ -1,5 +1,5 @@
-//! How much disks take on a datastore: what they have there, not what they may grow to. One that nobody used
-//! yet is not there.
+//! Reports the space that disks occupy on a datastore, not their maximum size. A disk that was
+//! never used does not exist yet.
 
 use super::{Close, Surroundings, close, reach, refuse, send_link};
 use berth_model::stream::{FromNode, StreamRefusal};

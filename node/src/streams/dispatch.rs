@@ -1,4 +1,4 @@
-//! Gives a request its slot, counts it, and hands it to the file that serves its kind.
+//! Acquires a slot for a request, counts it and passes it to its handler.
 
 use super::exec::Execs;
 use super::{

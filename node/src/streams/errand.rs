@@ -1,8 +1,8 @@
-//! What a container VM's agent does itself for a client: looking at processes and files, archives in
-//! and out.
+//! Guest operations, which the guest agent performs for a client: listing processes and files, and
+//! copying archives in and out.
 //!
-//! Does not: take an errand along with a run that moves. Who reads an archive is told where to ask again, others that
-//! it failed.
+//! An operation does not survive a migration. A client that reads an archive is told where to
+//! retry, and other clients get an error.
 
 use super::exec::pump_input;
 use super::{Close, PATIENCE, SEND_TIMEOUT, Surroundings, close, locate, refuse, send};
@@ -22,7 +22,7 @@ const WORDS_MAX: usize = 4096;
 /// For so long a container stays halted for a client that takes nothing.
 const HALTED_PATIENCE: Duration = Duration::from_secs(20);
 const MOVED: &str =
-    "the container moved to another host during the operation, which is incomplete; try again";
+    "the container has moved to another host during the operation, which is incomplete; try again";
 
 pub async fn serve(
     link: Link,

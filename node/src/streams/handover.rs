@@ -1,8 +1,13 @@
-//! The link between the two nodes of a migration: the source dials, and both pass on what their runs say.
+//! The connection between the two nodes of a migration. The source dials, and both sides relay the
+//! messages of their runs.
 //!
-//! Promises: a target takes a machine only from the host that its order names, for that migration, and once; a source
-//! asks again while its target has not heard of the order. Execs, which only streams know, are put in and taken out on
-//! the way. Does not: understand the rest.
+//! Guarantees:
+//! - A target accepts a VM once, only for the ordered migration, and only from the host named in
+//!   the order.
+//! - A source retries until the target has received the order.
+//!
+//! Exec state, which only streams know, is added and extracted here. All other messages are relayed
+//! unchanged.
 
 use super::bring::{self, connect};
 use super::exec::Execs;

@@ -1,7 +1,9 @@
-//! Images on their way: saved, pulled, pushed, made here, and deleted once nobody needs them.
+//! Image streams: save, pull, push, create and garbage collection.
 //!
-//! Promises: a client that leaves stops the work; what a registry refuses is told as such, so that who
-//! serves the client finds the right status. Credentials are written nowhere.
+//! Guarantees:
+//! - A client that disconnects cancels its work.
+//! - Registry errors are reported as such, so the API can choose the right status.
+//! - Credentials are never stored or logged.
 
 use super::{Close, Surroundings, close, reach, refuse, send};
 use crate::causes::with_causes;

@@ -1,4 +1,4 @@
-//! Takes connections, and finds out who is there and what it asks.
+//! Accepts connections, authenticates the peer and reads its request.
 
 use super::dispatch::{admit, admit_node, kind};
 use super::exec::Execs;

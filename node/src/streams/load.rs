@@ -1,7 +1,9 @@
-//! Loads an archive of images that a client sends.
+//! Loads an image archive sent by a client.
 //!
-//! Promises: the archive is taken in as fast as the disk takes it; each image is told as soon as it is
-//! made, also when a later one of the archive fails; a client that leaves stops the work.
+//! Guarantees:
+//! - The archive is received at the speed of the disk.
+//! - Each image is reported as soon as it is built, even if a later image fails.
+//! - A client that disconnects cancels the load.
 
 use super::{Close, Surroundings, close, reach, refuse, send};
 use crate::causes::with_causes;

@@ -1,7 +1,9 @@
-//! Logs of a container VM: the output of its runs, whoever ran them, read from the datastore.
+//! Streams a container VM's logs from the datastore, whichever hosts ran it.
 //!
-//! Promises: nothing of the container VM need run, here or anywhere; the client's pace is the pace. Who
-//! follows a run that moves is told where to read on, so that this host can go down.
+//! Guarantees:
+//! - The container VM does not need to be running.
+//! - Output is read at the client's pace.
+//! - A client that follows a migrating run is redirected, so that this host can shut down.
 
 use super::{Close, Surroundings, close, locate, moved, reach, refuse, send};
 use crate::agent::Locate;

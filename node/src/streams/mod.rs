@@ -1,18 +1,20 @@
-//! Streams from schedulers: attach, logs, image loads, and what goes straight to a container VM.
+//! Serves streams from schedulers: attach, logs, image loads and direct requests to container VMs.
 //!
 //! ```text
 //!  accept ─► TLS: a scheduler? ─► Hello ─► request ─► known? slot? ─► Accepted, frames …, End or Failed
 //!                                                       └──────┴─ Refused
 //! ```
 //!
-//! `listener` goes as far as the request, `dispatch` from there to the file of its kind; what all kinds share
-//! stands here.
+//! `listener` handles a connection up to its request, and `dispatch` passes the request to its
+//! handler. This file holds the shared code.
 //!
-//! Promises: only schedulers are served that the cell has at the moment, whatever certificates there are,
-//! and other nodes where they ask for an image or hand a run over; streams are bounded, and one beyond is refused, not kept
-//! waiting; each runs in a task of its own and waits only for its own client, so a slow one stalls nobody;
-//! a stream that could not do all that it was asked for says so, and one that is cut says nothing, which
-//! its client takes for an error.
+//! Guarantees:
+//! - Only current replicas of the cell are served, whatever certificates exist. Other nodes may
+//!   only request an image or hand over a run.
+//! - The number of streams is bounded. Excess streams are refused, not queued.
+//! - Each stream has its own task, so a slow client stalls no other.
+//! - A stream that fails reports the failure. A stream that is cut sends no end message, which its
+//!   client treats as an error.
 
 mod attach;
 mod bring;
@@ -59,7 +61,7 @@ const PATIENCE: Duration = Duration::from_secs(5);
 /// A client that takes nothing for so long is gone.
 const SEND_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// What streams need of the node. Clones share it.
+/// The parts of the node that streams depend on. Clones share them.
 #[derive(Clone)]
 pub struct Surroundings {
     pub tls: Tls,
@@ -83,7 +85,7 @@ pub struct Surroundings {
     pub passages: Passages,
 }
 
-/// How a stream came to its end.
+/// How a stream ended.
 pub(crate) enum Close {
     /// All was done.
     End,
@@ -102,6 +104,7 @@ impl From<LinkError> for Close {
     }
 }
 
+/// Counts a stream as open until it is dropped.
 struct Open(IntGauge);
 
 impl Open {

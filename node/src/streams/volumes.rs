@@ -1,6 +1,5 @@
-//! What schedulers ask about the volumes in a folder of a datastore: how much their disks take there, that
-//! one is deleted, which there are, and that a job is done; which backups there are; and whether an NFS server
-//! answers.
+//! Volume requests from schedulers: measure, delete or list the volumes in a datastore folder, run
+//! a job, list backups, and check an NFS server.
 
 use super::{Close, Surroundings, close, disk_use, reach, refuse, send};
 use crate::datastore::Datastore;

@@ -1,8 +1,9 @@
-//! What differs between two states of the networks, in messages of a bounded size. Pure.
+//! Computes the difference between two network states as messages of bounded size. Pure.
+//! [`super::link`] sends them.
 //!
-//! Promises: applied in order, the changes give the state; a state of any size can be told. What is
-//! gone comes first, so that no two have one address on the way. Does not: send anything, see
-//! [`super::link`].
+//! Guarantees:
+//! - Applying the changes in order yields the new state, whatever its size.
+//! - Removals come first, so no address is ever assigned twice.
 
 use super::state::{Change, Configuration, NetworkState};
 use berth_model::Generation;
@@ -80,6 +81,7 @@ impl NetworkState {
     }
 }
 
+/// Splits changes into messages of bounded size.
 struct Pieces<'a> {
     state: &'a NetworkState,
     done: Vec<Change>,

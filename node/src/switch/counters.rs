@@ -1,7 +1,4 @@
-//! What the switch counts of frames.
-//!
-//! Promises: counting one takes no lock. Does not: name what is counted, see
-//! [`berth_metrics::node`].
+//! The switch's lock-free frame counters. [`berth_metrics::node`] defines the metric names.
 
 use super::fabric::Lost;
 use berth_metrics::node::{SWITCH_LOSSES, SWITCH_WAYS};

@@ -1,12 +1,14 @@
-//! What carries frames between machines of this host and its switch: one trait, two
-//! implementations.
+//! The driver interface, which moves frames between this host's VMs and the switch.
 //!
 //! ```text
-//! machine ─ Driver ─► Wires::take_from_machine ─► Fabric says whereto ─► Driver::give ─► machine
+//! VM ─ driver ─► datapath ─► the fabric selects destinations ─► Driver::give ─► VM
 //! ```
-//! [`super::sockets`] needs no rights. [`super::kernel`] lets the kernel carry what it can.
 //!
-//! Promises: a machine that takes nothing holds up nobody. Does not: decide; that is [`Fabric`]'s.
+//! There are two implementations. [`super::sockets`] needs no privileges. [`super::kernel`] lets
+//! the kernel forward as much as possible.
+//!
+//! A VM that does not read its frames blocks no other VM. [`Fabric`] makes all forwarding
+//! decisions.
 
 use super::fabric::{Fabric, Lost, Way};
 use std::collections::BTreeMap;

@@ -1,9 +1,11 @@
-//! All decisions about frames: who may send one, and whom it reaches.
+//! All forwarding decisions: which frames a NIC may send, and where they go.
 //!
-//! Promises: a frame comes out only on the network that it came in on, only at whom it is for, and only if its
-//! sender has the MAC and the address that it claims. Nothing is learned from frames: what is known of a
-//! network is in its state. Does not: touch a socket or a clock, see [`super::wires`]; nor hold
-//! anybody to a trust level, see [`sieve`].
+//! Guarantees:
+//! - A frame stays on its network and reaches only its addressees.
+//! - A frame is forwarded only if the sender owns its source MAC and IP address.
+//! - Nothing is learned from frames. The network state is the only source.
+//!
+//! [`super::wires`] handles sockets and time, and [`sieve`] enforces trust levels.
 
 mod frames;
 mod gates;
@@ -40,12 +42,13 @@ pub struct Fabric {
     speakers: BTreeMap<(u32, u8, [u8; 6]), Option<String>>,
 }
 
+/// One attachment point on the fabric.
 struct End {
     way: Way,
     mac: [u8; 6],
 }
 
-/// A frame that may pass.
+/// A frame that may be forwarded.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Passage {
     pub network: NetworkId,
@@ -54,6 +57,7 @@ pub struct Passage {
     pub ways: Vec<Way>,
 }
 
+/// One destination of a frame.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Way {
     Cable {
@@ -69,7 +73,7 @@ pub enum Way {
     Uplink(String),
 }
 
-/// Why a frame goes nowhere.
+/// The reason a frame is dropped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Lost {
     /// The cable is none of the state.

@@ -1,7 +1,7 @@
-//! The switch's state, and the same on disk: the newest configuration, whole or the one before.
+//! The switch's current state and its copy on disk, which is replaced atomically.
 //!
-//! It is written once it is in use, at most once a second, and not forced to the disk: it must
-//! outlive this process, and no machine outlives the host's power.
+//! A state is written after it takes effect, at most once a second, and is not synced. It only has
+//! to survive a restart of the switch, because no VM survives a power loss.
 
 use super::state::{Change, Configuration, NetworkState};
 use berth_wire::codec;
@@ -20,6 +20,7 @@ const VERSION: u16 = 2;
 /// Between two writes: a state may have megabytes, and changes with each container of a cluster.
 const PERIOD: Duration = Duration::from_secs(1);
 
+/// The current state and its file.
 pub struct Kept {
     directory: PathBuf,
     held: watch::Sender<Configuration>,

@@ -1,7 +1,9 @@
-//! Addresses that servers of the building lend to container VMs here, as the node asks for them.
+//! Obtains DHCP leases on external networks for local container VMs, at the node's request.
 //!
-//! Promises: an answer at once; who asks first makes the switch ask the server, and asks again.
-//! Does not: speak with servers, see [`Uplinks`]; nor renew, which guests do themselves.
+//! Every request gets an immediate response. The first request starts the DHCP exchange, and the
+//! node polls for the result.
+//!
+//! [`Uplinks`] talks to the servers. Guests renew their own leases.
 
 use super::fabric::Fabric;
 use super::outer::Uplinks;
@@ -16,12 +18,14 @@ use tokio::sync::oneshot::{self, error::TryRecvError};
 
 type Lease = (Ipv4Addr, GuestLease);
 
+/// The DHCP requests in progress.
 pub struct Lending {
     uplinks: Arc<Uplinks>,
     /// By words of machines and slots of their NICs.
     asked: BTreeMap<(String, u8), Asked>,
 }
 
+/// One DHCP request in progress.
 struct Asked {
     network: NetworkId,
     answer: oneshot::Receiver<Option<Lease>>,

@@ -1,4 +1,4 @@
-//! The node's side of the link to the switch: sees that it holds the host's network state.
+//! The node's client for the switch, which keeps the switch's network state up to date.
 
 use super::{Configuration, FromSwitch, Introduction, NetworkState, ToSwitch, hello, socket};
 use crate::causes::with_causes;
@@ -21,17 +21,17 @@ const LEASE_PERIOD: Duration = Duration::from_millis(200);
 /// A switch that says nothing for so long is stuck.
 const ANSWER_LIMIT: Duration = Duration::from_secs(5);
 
-/// An address of a server of the building.
+/// An address leased from a DHCP server on an external network.
 pub type Lease = (Ipv4Addr, GuestLease);
 
-/// For the lease of a machine's NIC. It is over when nobody waits for the answer any more.
+/// A request for a DHCP lease for one NIC. It is cancelled when its receiver is dropped.
 pub struct Wish {
     pub word: String,
     pub slot: u8,
     pub answer: oneshot::Sender<Lease>,
 }
 
-/// What the switch was last seen to do.
+/// The last observed status of the switch.
 #[derive(Clone, Default)]
 pub struct Seen {
     /// `None` until the switch was reached once.
@@ -47,6 +47,7 @@ impl Seen {
     }
 }
 
+/// The state of the node's connection to the switch.
 struct Attendant {
     wanted: watch::Receiver<Option<Arc<NetworkState>>>,
     seen: watch::Sender<Seen>,

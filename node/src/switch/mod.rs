@@ -1,13 +1,17 @@
-//! The switch: a process of its own that carries the frames of this host's container VMs.
+//! The switch: a separate process that forwards the frames of this host's container VMs.
 //!
 //! ```text
-//! node ─ NetworkState ─► Fabric: who may send what to whom          names: what guests ask
-//!                          │                                        gateway: the outside, published ports
-//! machines ─ Driver ─► Wires ─► other machines here, or the tunnel to other hosts' switches
-//! the building ─ Uplinks ─┘
+//! node ─ NetworkState ─► fabric: forwarding decisions      DNS: queries from guests
+//!                          │                               gateway: egress, published ports
+//! VMs ────── driver ─► datapath ─► local VMs, or the tunnel to the switches of other hosts
+//! external ─ uplinks ──┘
 //! ```
-//! Promises: it goes on with its last state without any node or scheduler, also after a restart; an older
-//! generation is refused. Does not: learn anything from frames.
+//!
+//! Guarantees:
+//! - The switch keeps running on its last state without a node or scheduler, even after a restart.
+//! - A state with an older generation is rejected.
+//!
+//! It does no MAC learning.
 
 mod changes;
 mod counters;

@@ -1,4 +1,4 @@
-//! Made-up bytes against what guests send: frames, and questions for names.
+//! Fuzz tests for guest input: frames and DNS queries.
 
 use super::fabric::sieve::Sieve;
 use super::fabric::{Fabric, Lost, framed, tagged};

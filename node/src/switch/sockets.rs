@@ -1,11 +1,14 @@
-//! The driver that needs no rights: a datagram socket for each end of a cable.
+//! The unprivileged driver: one pair of datagram sockets per VM.
 //!
 //! ```text
-//! machine ── <word>.vm ◄─► <word>.switch ── this process
+//! VM ── <id>.vm ◄─► <id>.switch ── this process
 //! ```
-//! Promises: a machine that takes nothing loses its own frames and holds up nobody; a cable is
-//! served for as long as it is in the state, whoever else is there. A NIC that may send or get only
-//! so much waits, and the machine's others with it: they have one cable.
+//!
+//! Guarantees:
+//! - A VM that does not read loses its own frames and blocks no other VM.
+//! - A socket is served for as long as it is in the network state, regardless of other VMs.
+//!
+//! A rate-limited NIC also delays the other NICs of its VM, because they share the socket.
 
 use super::driver::Driver;
 use super::fabric::rate::Buckets;
@@ -29,6 +32,7 @@ const FRAME_MAX: usize = 4096;
 /// Frames that wait for one machine: the kernel holds few, and a burst of TCP is longer.
 const WAITING_MAX: usize = 512;
 
+/// The driver that uses datagram sockets.
 pub struct Sockets {
     /// Where they lie.
     directory: PathBuf,
@@ -39,7 +43,7 @@ pub struct Sockets {
     plugs: Mutex<BTreeMap<String, Plug>>,
 }
 
-/// A cable that is served.
+/// A NIC socket that is being served.
 struct Plug {
     outgoing: mpsc::Sender<Vec<u8>>,
     serving: Task,

@@ -1,4 +1,4 @@
-//! What the switch is told of the fleet's networks, and how node and switch speak with each other.
+//! The network state that the switch receives, and the protocol between node and switch.
 
 use berth_model::guest::GuestLease;
 use berth_model::network::{Directory, DirectoryUpdate, Nic, PublishedPort, Subnet, SwitchAddress};
@@ -26,7 +26,7 @@ pub struct NetworkState {
     pub closed_subnets: BTreeSet<Subnet>,
 }
 
-/// One machine's link to the switch, with all its NICs.
+/// One VM's connection to the switch, with all of its NICs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Cable {
     pub container: ContainerId,
@@ -44,7 +44,7 @@ pub struct Configuration {
     pub state: Arc<NetworkState>,
 }
 
-/// What is new since `since`; `None` is gone. See [`super::changes`].
+/// The changes since generation `since`. `None` marks a removal. See [`super::changes`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Change {
     pub since: Generation,
@@ -94,7 +94,7 @@ pub enum FromSwitch {
     },
 }
 
-/// What the cell has to know of a switch, and its node tells.
+/// The details of a switch that its node reports to the cell.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Introduction {
     /// Where other switches reach it. `None`: none does, and the host has no networks.

@@ -1,11 +1,11 @@
-//! The way of every frame.
+//! The datapath, which every frame passes through. It never blocks.
 //!
 //! ```text
-//! machine ── Driver ──► Fabric says whereto ──► another machine, the switch of another host,
-//!                                               the gateway, a network of the building
+//! VM ── driver ──► the fabric selects destinations ──► another VM, another host's switch,
+//!                                                      the gateway, or an external network
 //! ```
-//! Promises: nothing here waits. Does not: decide, that is [`Fabric`]'s and [`Sieve`]'s; nor reach
-//! machines, see [`Driver`].
+//!
+//! [`Fabric`] and [`Sieve`] make the decisions, and a [`Driver`] reaches the VMs.
 
 use super::counters::Counters;
 use super::driver::Driver;
@@ -28,6 +28,7 @@ use tokio::time::Instant;
 /// Frames to all that one machine may send in a second.
 const TO_ALL_MAX: u32 = 200;
 
+/// The switch's datapath.
 pub struct Wires {
     fabric: RwLock<Arc<Fabric>>,
     drivers: OnceLock<Vec<Arc<dyn Driver>>>,
@@ -369,7 +370,7 @@ impl Wires {
     }
 }
 
-/// Frames to all that a machine may still send in this second.
+/// The number of broadcasts that a VM may still send in the current second.
 struct Allowance {
     since: Instant,
     used: u32,

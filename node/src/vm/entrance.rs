@@ -1,13 +1,15 @@
-//! Words that hosts leave each other beside a disk: one is in its files, another waits to run it. The
-//! image lock keeps them apart and says nothing more.
+//! Disk claims: marker files beside a disk that coordinate a host that inspects it with a host that
+//! wants to run it. The image lock provides mutual exclusion but carries no information.
 //!
 //! ```text
-//!  a host that looks into the files:  `visited`, with a count that rises as long as it is there
-//!  a host that is to run it:          `wanted`, for as long as the disk is in use
+//!  inspecting host:  `visited`, with a counter that rises while the inspection lasts
+//!  starting host:    `wanted`, for as long as the disk is in use
 //! ```
-//! Promises: who is in hears within a moment that the disk is wanted; who waits can tell one who is still
-//! there from one who is gone. No clock is compared. What cannot be read or written is no word, and then
-//! the lock alone decides.
+//!
+//! Guarantees:
+//! - The inspecting host notices a claim promptly.
+//! - The waiting host can tell a live inspection from a stale marker without comparing clocks.
+//! - If a marker cannot be read or written, the lock alone decides.
 
 use crate::datastore::read_bounded;
 use std::fs;
@@ -19,7 +21,7 @@ const WANTED: &str = "wanted";
 /// Between two words of one who is in.
 pub const BEAT: Duration = Duration::from_millis(250);
 
-/// One who is in.
+/// The marker of an inspection in progress.
 pub struct Presence {
     home: PathBuf,
     word: String,
@@ -50,7 +52,7 @@ impl Drop for Presence {
     }
 }
 
-/// One who waits for a disk.
+/// The claim of a host that waits for a disk.
 pub struct Claim {
     home: PathBuf,
     heard: Option<Vec<u8>>,

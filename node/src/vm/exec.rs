@@ -1,9 +1,10 @@
-//! Processes beside a container's main one: the node's ends of them, and who hears what their agent
-//! says.
+//! The node's handles to exec processes, and the routing of the guest agent's messages to them.
 //!
-//! Promises: one that nobody reads holds no more than its credit, and holds up no other; what an
-//! agent says beyond that ends the conversation. The end of [`Exec::heard`] without an exit means
-//! that the machine is gone; if it went to another host, the rest is heard there.
+//! Guarantees:
+//! - An exec without a reader buffers no more than its credit and blocks no other exec.
+//! - A guest agent that exceeds the credit is disconnected.
+//! - If [`Exec::heard`] ends without an exit status, the VM is gone. After a migration, the
+//!   remaining messages arrive on the target host.
 
 use super::guest_link::{Request, Sure};
 use super::migration::Whereabouts;
@@ -44,7 +45,7 @@ pub struct ExecStdin {
     sent: u64,
 }
 
-/// What its agent says of it.
+/// The guest agent's messages about one exec.
 #[derive(Debug)]
 pub struct ExecHeard {
     handle: ExecHandle,
@@ -182,7 +183,7 @@ impl ExecHeard {
     }
 }
 
-/// Whom the link tells what it hears of one process.
+/// The sending side for the messages about one exec.
 #[derive(Debug)]
 pub struct Listener {
     conversation: Conversation,
@@ -191,7 +192,7 @@ pub struct Listener {
     standing: watch::Sender<ExecStanding>,
 }
 
-/// Where that comes out.
+/// The receiving side for the messages about one exec.
 #[derive(Debug)]
 pub struct Ends {
     /// How far it had come before.
@@ -250,7 +251,7 @@ impl Listener {
     }
 }
 
-/// All that are listened to on one link.
+/// The sinks of all execs on one guest link.
 #[derive(Debug, Default)]
 pub struct Listeners(BTreeMap<u32, Listener>);
 

@@ -1,4 +1,4 @@
-//! What the agent is told to run, from what was ordered. Pure.
+//! Builds the spec for the guest agent from a run's order. Pure.
 
 use super::VmSettings;
 use super::leases::Leases;

@@ -1,9 +1,12 @@
-//! Containers whose processes are halted while somebody reads their files, so that none is half written, and
-//! volumes that are not written while their disk is looked at.
+//! Freezes a container's processes while its files are read, so that no file is half written, and
+//! freezes a volume while its disk is accessed.
 //!
-//! Promises: they go on once the last who reads is done, and within seconds if this node dies: the guest itself
-//! keeps the time. Whoever sends a signal meanwhile wants it to be heard, so they go on then. Does not: pause a
-//! container; that is its user's to say, and stays as it is.
+//! Guarantees:
+//! - Frozen processes resume when the last reader finishes.
+//! - They also resume within seconds if the node dies, because the guest enforces a timeout.
+//! - Sending a signal resumes them, so that the signal is handled.
+//!
+//! This is independent of the user's pause state, which stays unchanged.
 
 use super::guest_link::Request;
 use super::{VmError, VmHandle};

@@ -1,8 +1,8 @@
-//! What the rest of the node holds of a container VM.
+//! The handle through which the rest of the node controls a container VM.
 //!
-//! Orders (stop, kill) are wishes: the newest stands, none is lost, repeating one is harmless. Requests go
-//! to the guest link and wait where it is full. When the last handle is dropped the actor lets go of
-//! a run that has not come to its end: the machine runs on and can be adopted.
+//! Orders (stop, kill) are desired state: the newest wins, none is lost, and repeating one is
+//! harmless. Requests go to the guest link and wait while it is full. When the last handle is
+//! dropped, the actor releases an unfinished run. Its VM keeps running and can be adopted.
 
 use super::guest_link::{Request, Stdin};
 use super::migration::{Migration, Whereabouts};
@@ -23,7 +23,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 /// An agent that lives answers within milliseconds.
 const ANSWER_LIMIT: Duration = Duration::from_secs(10);
 
-/// What a run is doing.
+/// The current phase of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Phase {
     /// What an earlier node left is looked for.
@@ -78,7 +78,7 @@ pub enum VmError {
     StillWrites,
 }
 
-/// The newest wishes.
+/// The latest orders for a run.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Wishes {
     /// Others than it was started with.

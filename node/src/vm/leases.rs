@@ -1,18 +1,19 @@
-//! Addresses that DHCP servers of the building lend to a run: which NICs need one, and what they
-//! got. Pure.
+//! Tracks which NICs of a run need a DHCP lease on an external network, and the leases they got.
+//! Pure.
 //!
-//! Promises: a guest is told of no address that its network cannot have. Does not: ask servers, for
-//! the switch does; nor renew, for guests do.
+//! A guest is never given an address that is invalid for its network. The switch requests the
+//! leases, and guests renew them.
 
 use berth_model::guest::GuestLease;
 use berth_model::{Attachments, NetworkId, Nic};
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
-/// By network and MAC: who joins a network again is another to its servers, if it has another MAC.
+/// Leases by network and MAC. A NIC that rejoins a network with another MAC is a new DHCP client.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Leases(BTreeMap<(NetworkId, [u8; 6]), Lease>);
 
+/// The lease of one NIC.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Lease {
     address: Ipv4Addr,

@@ -1,29 +1,32 @@
-//! Container VMs of this node: one actor each, over a pure lifecycle.
+//! The container VMs of this node. Each has one actor, which drives a pure lifecycle state machine.
 //!
 //! ```text
-//!  agent ── start, adopt ──► VmHandle ── wishes ──► actor ◄── events ── hypervisor, guest link, timers
+//!  agent ── start, adopt ──► VmHandle ── orders ──► actor ◄── events ── hypervisor, guest link, timers
 //!                               │                     │
 //!                               │                     └─ lifecycle::step ─► actions ─► facts
 //!                               └── signals, stdin, samples ──► guest_link ──► agent in the guest
 //! ```
 //!
-//! | file | holds |
+//! | module | purpose |
 //! |---|---|
-//! | `lifecycle` | every decision; pure |
-//! | `actor` | carries decisions out |
-//! | `guest_link` | the resumable channel to the agent, stdin with credit |
-//! | `exec` | processes beside the main one |
-//! | `halt` | processes and volumes that stand still while they are read |
-//! | `entrance` | what hosts tell each other of a disk that both want |
-//! | `guest_spec` | what the agent is told, from what was ordered |
-//! | `leases` | addresses that servers of the building lend |
-//! | `migration` | runs that go on at another host |
-//! | `translation` | what others say, in the words of the lifecycle |
-//! | `records` | what is kept: settings and start in the run directory, the exit beside the container |
+//! | `lifecycle` | all decisions; pure |
+//! | `actor` | executes the decisions |
+//! | `guest_link` | the resumable channel to the guest agent, with flow control for stdin |
+//! | `exec` | additional processes in the container |
+//! | `halt` | freezes processes and volumes while they are read |
+//! | `entrance` | disk claims between hosts |
+//! | `guest_spec` | builds the guest agent's spec from the order |
+//! | `leases` | DHCP leases on external networks |
+//! | `migration` | live migration to another host |
+//! | `translation` | converts external input into lifecycle events |
+//! | `records` | the settings, start time and exit status on disk |
 //!
-//! Promises: exactly one terminal fact for each run that stays, told after the machine is gone and the end is
-//! recorded; what runs goes on without this process and is found again by [`adopt`].
-//! Does not: decide what should run, or talk to schedulers.
+//! Guarantees:
+//! - Each run that stays on this host produces exactly one terminal fact, after its VM has stopped
+//!   and its exit is recorded.
+//! - VMs keep running without the node, and [`adopt`] finds them again.
+//!
+//! This module neither decides what to run nor talks to schedulers.
 
 mod actor;
 mod entrance;

@@ -1,19 +1,21 @@
-//! What is kept of a run.
+//! The files that record a run.
 //!
 //! ```text
-//! <run>/<id>/<epoch>/settings.json      what to run, before anything is started
-//! <run>/<id>/<epoch>/started.json       when its process started
-//! <run>/<id>/<epoch>/migration.json     this host's part in its last migration, before anything is done for that
-//! <run>/<id>/<epoch>/shape.json         its machine, if that came from another host
-//! <run>/<id>/<epoch>/base               a link to the base disk of that machine
-//! <datastore>/containers/<id>/base.squashfs          that disk, if it came along; until the next run
-//! <datastore>/containers/<id>/exit.<epoch>.json      how it ended, before that is told
+//! <run>/<id>/<epoch>/settings.json     what to run; written before anything starts
+//! <run>/<id>/<epoch>/started.json      the start time of the process
+//! <run>/<id>/<epoch>/migration.json    this host's role in the last migration; written first
+//! <run>/<id>/<epoch>/shape.json        the shape of a VM that came from another host
+//! <run>/<id>/<epoch>/base              a link to that VM's base disk
+//! <datastore>/containers/<id>/base.squashfs        that disk, if it migrated; until the next run
+//! <datastore>/containers/<id>/exit.<epoch>.json    the exit status; written before it is reported
 //! ```
-//! Those of the run directory vanish with a boot of the machine, as what they tell of does.
 //!
-//! Promises: files appear whole or not at all; an exit that must outlast a loss of power is on the disk when
-//! [`record_exit`] answers; a
-//! file of a newer format is an error.
+//! The run directory disappears when the host reboots, as do the VMs that it describes.
+//!
+//! Guarantees:
+//! - Files appear atomically.
+//! - An exit status that must survive a power loss is durable when [`record_exit`] returns.
+//! - A file in a newer format is an error.
 
 use super::VmSettings;
 use super::lifecycle::{Kind, Verdict};

@@ -1,4 +1,4 @@
-//! What hypervisor, agent and records say, in the words of the lifecycle.
+//! Converts input from the hypervisor, the guest agent and the records into lifecycle events.
 
 use super::handle::Phase;
 use super::lifecycle::{Agent, Left, State};
@@ -13,7 +13,8 @@ use std::sync::Arc;
 /// Docker's code for a container that did not start for another reason than its program.
 const NOT_STARTED: i32 = 128;
 
-/// What an earlier node left, its machine if that lives, and when its process started if that is known.
+/// The state that a previous node process left, its VM if still alive, and the process start time
+/// if known.
 pub(super) type Found = (Left, Option<Arc<dyn RunningVm>>, Option<Timestamp>);
 
 pub(super) async fn look_for_left(

@@ -1,15 +1,22 @@
-//! A volume that goes to another datastore.
+//! Moves a volume to another datastore.
 //!
 //! ```text
-//!  the new directory, with the owner ─► a copy of the disk ─► halt, if a machine has it
-//!     ─► `moved.json` in the old one: from here on the copy is the volume
-//!     ─► `volume.json` in the new one ─► the machine goes on with the copy
+//!  create the new directory and owner ─► copy the disk ─► pause the VM, if one has the disk
+//!     ─► `moved.json` in the old directory: the copy is now the volume
+//!     ─► `volume.json` in the new directory ─► the VM resumes on the copy
 //! ```
-//! Promises: at any moment one of the two disks is the volume, and has all that was written; whoever finds the
-//! move half done can tell which. Before `moved.json` it can be given up, behind it only be finished, unless the
-//! copy breaks off before the machine has it: then the old disk is the volume again, see [`take_back`]. Only if
-//! the node and the machine both fail between `moved.json` and the end can the copy lack writes: those of the
-//! seconds since another node let the machine go on. Does not: delete the old disk. That is a job of its own.
+//!
+//! Guarantees:
+//! - At any moment, one of the two disks is the volume and has every write. The files show which
+//!   one.
+//! - Before `moved.json` the move can be aborted, and after it the move can only be finished. The
+//!   exception is a copy that fails before the VM has switched to it. The old disk then becomes the
+//!   volume again (see [`take_back`]).
+//!
+//! The copy can lack writes in one case: both the node and the VM fail between `moved.json` and the
+//! end. The lost writes are those of the seconds since another node process resumed the VM.
+//!
+//! A separate job deletes the old disk.
 
 use super::work::{CANCELLED, Client, Done, Job, Trouble, blocking, failed};
 use super::{DESCRIPTION_FILE, DISK_FILE, FORMAT, OWNER_FILE, describe_in, make_directory, owner};
@@ -29,6 +36,7 @@ const MOVED_FILE: &str = "moved.json";
 /// Copied in one go; who leaves is heard in between.
 const STEP: u64 = 64 << 20;
 
+/// The contents of `moved.json`.
 #[derive(Serialize, Deserialize)]
 struct Moved {
     to: DatastoreId,

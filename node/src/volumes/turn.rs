@@ -1,11 +1,14 @@
-//! One job of a volume at a time, whichever host does it.
+//! The job lock, which allows one job per volume at a time across all hosts. Blocks on datastores.
 //!
 //! ```text
-//! <datastore>/volumes/<folder>/<volume id>.lock    locked by who is at work
+//! <datastore>/volumes/<folder>/<volume id>.lock    locked by the running job
 //! ```
-//! Promises: who has its turn is alone until it ends it, or its node ends. What an attempt that is not wanted any
-//! more still does, the next one waits for. Does not: keep machines from the disk, which its image lock does.
-//! Blocks on datastores.
+//!
+//! Guarantees:
+//! - The lock is exclusive until it is released or its node exits.
+//! - A new attempt waits for an abandoned attempt that is still running.
+//!
+//! The disk's image lock, not this lock, excludes VMs.
 
 use crate::datastore::Datastore;
 use berth_model::VolumeId;
@@ -16,6 +19,7 @@ use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
 
+/// A held job lock.
 #[derive(Debug)]
 pub struct Turn {
     /// Open as long as it is locked.

@@ -1,11 +1,15 @@
-//! A volume that goes along with a migration, and so lies on two datastores for a while.
+//! The mirror copy of a volume that moves with a migration, and so exists on two datastores for a
+//! while. Blocks on datastores.
 //!
 //! ```text
-//!  source: `leaving`, a link that names the other datastore ───────────► cleared, if the cell has it there
-//!  target: a directory with the owner ─► the disk is mirrored ─► `volume.json`, once the run has come
+//!  source: `leaving`, a link to the other datastore ─► deleted once the cell records the move
+//!  target: directory with owner ─► disk is mirrored ─► `volume.json`, once the run has arrived
 //! ```
-//! Promises: which of the two is the volume the cell says, and no file; so whoever clears the other needs neither
-//! host of the migration. A copy is nobody's to adopt until it is the volume. Blocks on datastores.
+//!
+//! Guarantees:
+//! - The cell, not a file, determines which copy is the volume. Deleting the other copy therefore
+//!   needs neither host of the migration.
+//! - A copy cannot be adopted until it is the volume.
 
 use super::turn::Turn;
 use super::{DESCRIPTION_FILE, delete, describe_in, disks, make_directory, moving};
@@ -20,7 +24,7 @@ use std::sync::Arc;
 
 const LEAVING_LINK: &str = "leaving";
 
-/// This host's one of the two.
+/// This host's copy of the volume.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Twin {
     pub disk: VolumeDisk,
@@ -29,7 +33,7 @@ pub struct Twin {
     to: DatastoreId,
 }
 
-/// A directory for a copy, in which nobody else works as long as this is held.
+/// A directory for a copy, locked against other jobs while this value exists.
 #[derive(Debug)]
 pub struct Room {
     twin: Twin,

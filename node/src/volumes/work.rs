@@ -1,16 +1,20 @@
-//! Jobs of volumes, each as the volume's record has it: snapshots, backups, and what puts them back.
+//! Runs the job in a volume's record: snapshots, backups, restores and moves.
 //!
 //! ```text
-//!  leader ── VolumeAsk::Work ──► carry_out ──► OpenDisk: in the machine that has the disk, or in a process
-//!         ◄── JobReport ───────      │         for this alone
-//!                                    └───────► BackupStore
+//!  leader ── VolumeAsk::Work ──► job ──► OpenDisk: in the VM that has the disk,
+//!         ◄── JobReport ───────   │                or in a storage daemon
+//!                                 └────► BackupStore
 //! ```
-//! Promises: a job may be cut short after each step and be asked for again, of any host; what an attempt left
-//! in the process that has the disk is ended by the next one, and where the client leaves, at once. Of the jobs of
-//! one volume each waits for its turn, see `turn`. Does not: remember anything of a job. What there is by now the
-//! disk tells, and the store.
 //!
-//! `stored` has the jobs that need a store, `reverting` and `moving` what their names say.
+//! `stored` has the jobs that need a backup store, `reverting` has reverts, and `moving` has moves.
+//!
+//! Guarantees:
+//! - A job can be interrupted after any step and retried on any host.
+//! - The next attempt cleans up what an earlier one left in the process that has the disk. If the
+//!   client disconnects, the clean-up happens at once.
+//! - The jobs of one volume run one at a time (see `turn`).
+//!
+//! No job state is kept here. The disk and the store show a job's progress.
 
 mod client;
 mod report;
@@ -46,7 +50,7 @@ const DISK_RETRY: Duration = Duration::from_millis(250);
 pub(super) const CANCELLED: &str = "the job was cancelled";
 const TOO_LATE: &str = "the job was cancelled, but the disk may already have been changed";
 
-/// Why a job is not done.
+/// The reason a job did not complete.
 #[derive(Debug)]
 pub(super) enum Trouble {
     /// This is its end.
@@ -69,9 +73,9 @@ pub(super) fn again(error: impl Error + 'static) -> Trouble {
     Trouble::Again(with_causes(&error))
 }
 
-/// A note for people.
+/// The result of a job, with a note for the user.
 pub(super) type Done = Result<String, Trouble>;
-/// With the disk's snapshots, if it was looked at.
+/// A job's result, with the disk's snapshots if they were read.
 type Told = (Done, Option<Vec<VolumeSnapshot>>);
 
 /// Does what `volume.job` says. `None`: it is to be asked for again, as when the machine ended meanwhile.
@@ -115,6 +119,7 @@ async fn run_of(
     run.map(Some).ok_or_else(|| Trouble::Again(format!("container VM {container} has ended")))
 }
 
+/// One attempt at a volume job.
 pub(super) struct Job<'a> {
     around: &'a Surroundings,
     pub volume: &'a Volume,

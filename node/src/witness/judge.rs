@@ -1,15 +1,16 @@
-//! What a witness makes of its readings of one lease.
+//! Evaluates a witness's readings of one lease. Pure.
 //!
 //! ```text
-//!            first reading           it changed
+//!            first reading         counter changed
 //!  Missing ────────────────► Stale ─────────────► Renewed
-//!     ▲                        │   ◄───────────── not within 3 s
-//!     │ none, or no answer     ▼ the same for as long as it lasts
+//!     ▲                        │   ◄───────────── unchanged for 3 s
+//!     │ absent, or no response ▼ unchanged for the lease duration
 //!     └── from any state     Ended
 //! ```
 //!
-//! Promises: a lease has ended only by a reading that began a whole lease after one with the same counter had
-//! come back, and by clocks whose rates differ by 2 %. Time that passes without a reading proves nothing. Pure.
+//! A lease counts as expired only if a reading started a full lease period after an earlier reading
+//! with the same counter returned. The period allows for clock rates that differ by 2 %. Time
+//! without a reading proves nothing.
 
 use crate::keeper::decide::Millis;
 use berth_model::availability::FenceNumber;
@@ -21,7 +22,7 @@ const RATE_BOUND_PERCENT: u64 = 2;
 /// What is older says nothing of the present; a reading that takes longer hangs.
 pub const FRESH: Millis = 3_000;
 
-/// What stood in a lease.
+/// The contents of a lease at one reading.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Reading {
     /// Another with each renewal.
@@ -31,6 +32,7 @@ pub struct Reading {
     pub obeyed: Vec<FenceNumber>,
 }
 
+/// The evaluation state of one lease.
 #[derive(Clone, Debug, Default)]
 pub struct Judge {
     last: Option<Last>,

@@ -1,12 +1,15 @@
-//! The witness: reads the leases of hosts that the leader does not hear, and writes fences for them.
+//! The witness: reads the leases of unresponsive hosts for the leader, and writes fences for them.
 //!
 //! ```text
-//!  leader ─ Watch ─► one thread a lease: write the fence, read the lease ─► judge ─ Sightings ─► leader
+//!  leader ─ Watch ─► thread per lease: write fence, read lease ─► judge ─ Sightings ─► leader
 //! ```
 //!
-//! Promises: a fence that is told was on the datastore before the reading that is told with it; a datastore that
-//! hangs holds up one thread for each lease, and nothing else; what was seen of a lease is kept for as long as it
-//! is watched, whatever its fence. Does not: decide anything; the leader does.
+//! Guarantees:
+//! - A reported fence was on the datastore before the lease reading reported with it.
+//! - A hung datastore blocks one thread per lease and nothing else.
+//! - The history of a lease is kept while it is watched, even if its fence changes.
+//!
+//! The leader makes all decisions.
 
 pub mod judge;
 
@@ -83,7 +86,8 @@ struct Witness {
     metrics: FencingMetrics,
 }
 
-/// One lease. It stays while its thread hangs, so that there never is a second one for it.
+/// One watched lease. The entry stays while its thread hangs, so a lease never gets a second
+/// thread.
 struct Followed {
     /// `None` once the leader has lost interest.
     watched: Option<Watched>,
@@ -98,11 +102,13 @@ struct Followed {
     trouble: Option<String>,
 }
 
+/// A request to a lease's thread.
 struct Errand {
     datastore: Arc<Datastore>,
     fence: Option<Fence>,
 }
 
+/// The response of a lease's thread.
 struct Answer {
     key: Key,
     written: Option<FenceNumber>,

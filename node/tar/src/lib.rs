@@ -1,11 +1,17 @@
-//! Reads a tar stream entry by entry, as Go's `archive/tar` does: v7, ustar, star, GNU long names and
-//! sparse files, PAX records with binary values.
+//! A streaming tar reader that behaves like Go's `archive/tar`. It reads v7, ustar, star, GNU long
+//! names and sparse files, and PAX records with binary values.
 //!
-//! Promises: a stream that is damaged, or cut within a header or data, is an error; names and attributes
-//! are the bytes that stand there; memory is bounded whatever headers claim; a file with holes reads as one
-//! with zeros. Does not: heed global headers, as Docker does not; look at names (absolute paths and `..`
-//! are for whoever lays files out). The `tar` crate is not used because it cuts attribute values at line
-//! ends, which file capabilities contain, and refuses headers that Docker accepts.
+//! Guarantees:
+//! - A stream that is damaged, or truncated within a header or data, is an error.
+//! - Names and attributes are returned byte for byte.
+//! - Memory use is bounded, whatever the headers claim.
+//! - Holes in a sparse file read as zeros.
+//!
+//! Global headers are ignored, as in Docker. Names are not checked: the caller that extracts files
+//! must handle absolute paths and `..`.
+//!
+//! The `tar` crate is not used for two reasons. It cuts attribute values at newlines, which file
+//! capabilities contain, and it rejects headers that Docker accepts.
 
 mod entry;
 mod header;

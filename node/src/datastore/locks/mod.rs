@@ -1,13 +1,20 @@
-//! The probe of a datastore's locks: whether they hold across hosts, and how long those of a lost host are kept.
+//! Probes a datastore's file locks: whether they work across hosts, and how long the locks of a
+//! lost host are retained.
 //!
 //! ```text
-//! <datastore>/leases/<host>.lock       locked by the host's keeper before each renewal, as QEMU locks a disk
-//! <datastore>/leases/lock-retention    the longest that any host has measured, in seconds
+//! <datastore>/leases/<host>.lock       locked by the host's keeper before each renewal,
+//!                                      in the way QEMU locks a disk
+//! <datastore>/leases/lock-retention    the longest retention any host has measured, in seconds
 //! ```
-//! Each second a node tests the locks of the hosts that follow its own by id, as far as the first that lives.
 //!
-//! Promises: one thread a datastore, which alone waits for it; what is measured outlives the node. Does not:
-//! prove anything for a fence.
+//! Every second, a node tests the locks of the hosts that follow it in id order, up to the first
+//! live host.
+//!
+//! Guarantees:
+//! - Each datastore has its own thread, and only that thread blocks on it.
+//! - Measurements survive a node restart.
+//!
+//! The results are never used as proof for a fence.
 
 mod trial;
 
@@ -34,7 +41,7 @@ const HOSTS_MAX: usize = 8;
 const LISTING_MS: u64 = 10_000;
 const RETENTION: &str = "lock-retention";
 
-/// By the name of the datastore.
+/// Probe results, by datastore name.
 pub type Found = BTreeMap<String, Locks>;
 
 /// The lock of a keeper on one datastore.

@@ -1,8 +1,9 @@
-//! What follows from the lease and the lock of one other host, as they are seen second by second.
+//! Evaluates per-second samples of another host's lease and lock. Pure.
 //!
-//! Promises: locks are broken only by a lock that is free again and again between renewals of one keeper. A
-//! retention is measured only of a host that was seen to live with its lock, that stayed away for a whole lease,
-//! and that was looked at when its lock went. Pure.
+//! Guarantees:
+//! - Locks are declared broken only if the lock is repeatedly free between renewals of one keeper.
+//! - Retention is measured only for a host that was seen alive with its lock, stayed away for a
+//!   full lease period, and was being sampled when its lock was released.
 
 use crate::keeper::decide::Millis;
 use crate::witness::judge::FRESH;
@@ -12,7 +13,7 @@ const UNLOCKED_MAX: u32 = 3;
 /// Counters that are further apart are of two keepers.
 const RENEWALS_MAX: u64 = 1000;
 
-/// The lease was read, then the lock tested.
+/// One observation: the lease was read, then the lock was tested.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Sample {
     pub began: Millis,
@@ -22,6 +23,7 @@ pub(super) struct Sample {
     pub is_locked: bool,
 }
 
+/// The conclusion drawn from the samples.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
     Hold,
@@ -32,6 +34,7 @@ pub(super) enum Verdict {
     },
 }
 
+/// The sampling state for one other host.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Trial {
     last: Option<Sample>,

@@ -1,11 +1,11 @@
-//! A volume's disk as QEMU has it open, by what its monitor says: a *node*, in QEMU's words.
+//! Monitor queries and commands for the block nodes of an open volume disk.
 //!
-//! | node | is |
+//! | node | meaning |
 //! |---|---|
-//! | `<serial>`, `<serial>.2` | the disk; while it is copied there are both, and its device says which it is |
-//! | `<serial>.shown` | the scratch of a backup, with the export and the job of that name |
+//! | `<serial>`, `<serial>.2` | the disk; during a copy, the device shows which is active |
+//! | `<serial>.shown` | the scratch image of a backup, with an export and a job of the same name |
 //!
-//! Promises: whatever is said is taken as the word of somebody who may have broken out of a guest.
+//! All monitor responses are untrusted, because a guest may have compromised QEMU.
 
 use super::qmp::{Monitor, malformed};
 use crate::hypervisor::MonitorError;
@@ -22,6 +22,7 @@ const ROUNDS_MAX: u32 = 1000;
 /// What tells since when a backup is to know the changes; no mark has such a name.
 pub const SINCE: &str = "since";
 
+/// A QEMU block node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Node {
     pub name: String,
@@ -187,7 +188,7 @@ pub async fn release(monitor: &Monitor, serial: &str) -> Result<(), MonitorError
     Ok(())
 }
 
-/// A job that copies a disk.
+/// A block job that copies a disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Mirror {
     pub state: MirrorState,

@@ -1,13 +1,16 @@
-//! The cable of a machine to its host's switch: two datagram sockets, of which QEMU binds one and the switch the
-//! other; or a tap, whose other end is a port of the host's kernel.
+//! The connection between a VM's NICs and the host's switch. It is either a pair of datagram
+//! sockets, one bound by QEMU and one by the switch, or a tap device.
 //!
 //! ```text
-//! <run>/jail/nics/<word>.vm, <word>.switch      or the tap b0<word>, for as long as QEMU has it open
-//! <where the machine is started>/cable        the word; it goes with the machine
-//!                               /nics         leads there: what QEMU binds has a short name under any path
+//! <run>/jail/nics/<id>.vm, <id>.switch    or the tap b0<id>, while QEMU has it open
+//! <the VM's directory>/cable              contains the socket id; moves with the VM
+//!                     /nics               link to the sockets, so QEMU binds a short path
 //! ```
-//! Promises: a hypervisor in a jail gets no open directory, for over its parents it would find the way out. Does
-//! not: ask whether there is a switch; what nobody takes is lost, as on any wire.
+//!
+//! A jailed hypervisor is never given an open directory, because it could escape through the
+//! directory's parents.
+//!
+//! The presence of a switch is not checked. Frames without a receiver are dropped.
 
 use super::command_line::{Uplink, Wire};
 use super::process::out_of_the_way;
@@ -24,7 +27,7 @@ use std::path::{Path, PathBuf};
 pub const FILE: &str = "cable";
 const NICS: &str = "nics";
 
-/// Where the sockets of a host lie.
+/// The location of a host's NIC sockets.
 #[derive(Clone, Debug, Default)]
 pub struct Cables {
     pub directory: PathBuf,

@@ -1,16 +1,19 @@
 //! Delta disks: the writable layer of a container VM.
 //!
 //! ```text
-//! <datastore>/blanks/ext4-<bytes>.qcow2      an empty file system, made once a size
-//! <datastore>/blanks/delta-<bytes>.qcow2     an empty disk over it, made once a size
-//! <datastore>/containers/<id>/delta.qcow2    a copy of that
+//! <datastore>/blanks/ext4-<bytes>.qcow2      an empty file system, created once per size
+//! <datastore>/blanks/delta-<bytes>.qcow2     an empty overlay on it, created once per size
+//! <datastore>/containers/<id>/delta.qcow2    a copy of that overlay
 //! ```
-//! The copy is some 200 KiB, so making a delta runs no program. It names its backing file relative to
-//! itself, so a datastore may be mounted anywhere.
 //!
-//! Promises: files appear whole or not at all, also on a datastore that other hosts use at the same
-//! time; a delta that is there is never touched.
-//! Does not: delete what is done.
+//! The copy is about 200 KiB, so creating a delta disk runs no external program. The backing file
+//! path is relative, so a datastore can be mounted anywhere.
+//!
+//! Guarantees:
+//! - Files appear atomically, even on a datastore that other hosts use concurrently.
+//! - An existing delta disk is never modified.
+//!
+//! Deleting disks is left to the caller.
 
 use super::program;
 use crate::hypervisor::LaunchError;
@@ -19,7 +22,7 @@ use std::path::{Path, PathBuf};
 use std::process::id as process_id;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Programs that make blanks.
+/// The external programs that create blanks.
 #[derive(Clone, Debug)]
 pub struct Makers {
     pub image_tool: PathBuf,
@@ -243,7 +246,7 @@ fn is_there(path: &Path) -> Result<bool, LaunchError> {
     }
 }
 
-/// A file under a name that nobody else uses; removed unless it is done.
+/// A file with a unique temporary name. It is removed on drop unless it was completed.
 struct Making {
     path: PathBuf,
 }

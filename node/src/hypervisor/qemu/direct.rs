@@ -1,10 +1,11 @@
-//! Disks of volumes that are written past the host's page cache, where their datastore can do that.
+//! Direct I/O for writable volume disks, on datastores that support it.
 //!
-//! Else a host that was cut off from a shared datastore could write old pages back after another host got the
-//! disk, and what a guest keeps in its own cache would lie in memory twice. Disks that are only read stay in the
-//! cache, which all readers of a host share.
+//! With the host page cache, a host that was cut off from a shared datastore could write stale
+//! pages back after another host has taken over the disk. Data would also be cached twice, in the
+//! guest and in the host. Read-only disks use the page cache, which all readers on a host share.
 //!
-//! Promises: a file for QEMU is open in the way that QEMU is told to use it, for newer ones take no other.
+//! A file passed to QEMU is opened in the mode that QEMU is configured to use, because newer
+//! versions reject a mismatch.
 
 use crate::hypervisor::{LaunchError, VolumeDisk};
 use berth_model::VolumeId;

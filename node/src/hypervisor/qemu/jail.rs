@@ -1,21 +1,25 @@
-//! What a hypervisor process can reach once it runs a guest: what it was given open, and the network.
+//! The sandbox of a hypervisor process. Once a guest runs, the process can reach only its open
+//! files and the network.
 //!
 //! ```text
-//! <run>/jail/              its root directory, the same for all, written by the node alone
-//!     dev/null             QEMU finds out with it which kind of file lock there is
-//!     etc/resolv.conf      the user-mode network forwards names to whom it says
-//!     nics/                sockets between machines and the host's switch, see [`super::cable`]
+//! <run>/jail/              the root directory of all hypervisors, written only by the node
+//!     dev/null             used by QEMU to detect the kind of file lock
+//!     etc/resolv.conf      name servers for the user-mode network
+//!     nics/                sockets between VMs and the host's switch, see [`super::cable`]
 //! ```
-//! Before its guest runs, QEMU takes this for its root, becomes a user whom nobody else is, and gives up every
-//! right and most system calls, starting programs among them. Files that it needs later are handed to it
-//! open. So a guest that breaks out into its hypervisor finds its own disks and log, no process that it could
-//! signal, and no file that it could open. Mounts, names and queues of the host are not even in its sight, nor is
-//! the network where its guest has none, or is on networks of the switch alone. Process numbers are the host's: it
-//! can find out which there are, and that is all.
 //!
-//! Only root can change root directory and user: a node that is not root runs hypervisors as itself, with no
-//! more than the forbidden system calls between them and its files, and says so. A node that is root and cannot set
-//! up all of this does not start, unless `allow_unconfined` is set.
+//! Before the guest runs, QEMU changes its root to this directory and switches to a unique user. It
+//! drops all privileges and most system calls, including those that start programs. Files that it
+//! needs later are passed as open descriptors.
+//!
+//! A guest that compromises its hypervisor therefore finds its own disks and log, but no process to
+//! signal and no file to open. The host's mount, UTS and IPC namespaces are hidden. So is the
+//! host's network, if the guest has no network or uses only the switch. The PID namespace is the
+//! host's, which reveals only which process ids exist.
+//!
+//! Only root can change the root directory and the user. A node that is not root runs hypervisors
+//! as its own user, protected only by the system call filter, and logs a warning. A root node that
+//! cannot set up the full sandbox refuses to start, unless `allow_unconfined` is set.
 
 use super::cable::Cables;
 use super::command_line::{Uplink, UserNetwork, doubled_commas};
@@ -52,7 +56,7 @@ pub struct Jail {
     pub cables: Cables,
 }
 
-/// How QEMU is told of a root directory and a user, which changed twice.
+/// The syntax of QEMU's chroot and user options, which changed twice between versions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Words {
     /// `-chroot`, `-runas`.

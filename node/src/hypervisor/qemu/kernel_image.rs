@@ -1,12 +1,15 @@
-//! The guest's kernel, unpacked once on the host instead of by every guest.
+//! Unpacks the guest kernel once on the host instead of in every guest.
 //!
-//! A `vmlinuz` is a small program around a compressed kernel. A translated guest spends a quarter of a
-//! second on unpacking it, and holds both forms in memory of its own; the unpacked file is mapped by
-//! all QEMU processes together. QEMU starts such a kernel through its PVH entry.
+//! A `vmlinuz` is a small loader around a compressed kernel. A TCG guest spends a quarter of a
+//! second unpacking it and keeps both forms in private memory. The unpacked file is mapped by all
+//! QEMU processes and started through its PVH entry point.
 //!
-//! Promises: what cannot be unpacked or has no such entry is left alone, and guests start the slower way;
-//! the file appears whole, under a name that changes with the kernel.
-//! Does not: judge a kernel beyond that. Layout of the header: Documentation/arch/x86/boot.rst in Linux.
+//! Guarantees:
+//! - A kernel that cannot be unpacked, or has no PVH entry point, is used as it is.
+//! - The file appears atomically, under a name that changes with the kernel.
+//!
+//! The kernel is not validated further. The header layout is in Linux's
+//! Documentation/arch/x86/boot.rst.
 
 use std::fs::File;
 use std::io::{self, Read as _};

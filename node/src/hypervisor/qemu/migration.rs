@@ -1,9 +1,12 @@
-//! A machine's state on its way out of one QEMU and into another: pre-copy, over a socket that it is handed.
+//! Pre-copy live migration of VM state between two QEMU processes, over a socket passed to QEMU.
 //!
-//! Promises: a machine that waits for another's state, or has it, is not let go on by a node that adopts it; one
-//! whose guest writes faster than its memory goes out is slowed down and given a longer halt, step by step; no page
-//! is left behind, see [`Copying`].
-//! Does not: reach a network, decide, or keep a time limit.
+//! Guarantees:
+//! - A node that adopts a VM with incoming state does not resume it.
+//! - A guest that dirties memory faster than it is sent is throttled, and its allowed downtime is
+//!   raised in steps.
+//! - No dirty page is missed (see [`Copying`]).
+//!
+//! Networking, decisions and timeouts are left to the caller.
 
 use super::mirroring;
 use super::qmp::{Command, Monitor, malformed};
@@ -36,10 +39,10 @@ const UNLIMITED: Bytes = Bytes::gib(1024);
 const SETTLE_LIMIT: Duration = Duration::from_secs(10);
 const SETTLE_RETRY: Duration = Duration::from_millis(2);
 
-/// How the memory of a machine can go out.
+/// The way a VM's memory can be sent.
 ///
-/// Before version 9.0 QEMU's translator does not hear that a pass over the memory has begun, and what a guest then
-/// writes to pages that it has just written is not sent again: its kernel crashes on the target, at best.
+/// Before QEMU 9.0, TCG is not notified when a pass over the memory starts. Writes to recently
+/// written pages are then not sent again, and at best the guest kernel crashes on the target.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Copying {
     /// Again and again, until little is left.

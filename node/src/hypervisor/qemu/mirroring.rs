@@ -1,12 +1,17 @@
-//! Disks on their way out of one QEMU and into another, beside its state: a mirror job for each, which writes to
-//! an NBD export of the machine that waits.
+//! Storage migration between two QEMU processes. Each disk has a mirror job that writes to an NBD
+//! export of the target VM.
 //!
 //! ```text
-//!  source:  disk ─ job `away.<n>` ─► NBD client ─► socket ═ the nodes' link ═ socket ─► export ─► disk  :target
+//!  source:  disk ─ job `away.<n>` ─► NBD client ─► socket ═╗ connection between the nodes
+//!  target:                       disk ◄─ export ◄─ socket ═╝
 //! ```
-//! Promises: once a copy is in step, a guest's write is done only when both have it, and never fails for the copy's
-//! sake; the last of a machine's state goes out only after every copy is complete and on its datastore.
-//! Does not: listen on a network. Sockets are handed to whoever carries their bytes.
+//!
+//! Guarantees:
+//! - Once a copy is in sync, a guest write completes only when both disks have it. A failure of the
+//!   copy never fails the write.
+//! - The final VM state is sent only after every copy is complete and flushed to its datastore.
+//!
+//! Nothing here listens on a network. The caller receives the sockets and relays their data.
 
 use super::block_node::{self, Mirror, MirrorState, Node};
 use super::qmp::{Command, Monitor};
@@ -198,7 +203,8 @@ async fn connect(
     tokio::try_join!(async { carry.await.map_err(MonitorError::Io) }, added).map(drop)
 }
 
-/// A socket beside the cables of the host, under a name that no other machine can find out. Removed when dropped.
+/// A socket in the NIC socket directory, with a name that no other VM can discover. Removed on
+/// drop.
 struct Door {
     directory: PathBuf,
     open: File,

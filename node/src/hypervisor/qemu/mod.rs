@@ -1,34 +1,34 @@
-//! QEMU as the hypervisor: one process a container VM, each in a session of its own.
+//! The QEMU hypervisor: one process per container VM, each in its own session.
 //!
-//! | file | holds |
+//! | module | purpose |
 //! |---|---|
-//! | `options` | what an operator decides |
-//! | `command_line` | what QEMU is told; pure |
-//! | `clones` | machines that start from a template instead of booting |
-//! | `confinement` | NUMA nodes and control groups of its process |
-//! | `jail` | what its process can reach once a guest runs |
-//! | `cable` | what connects it to the host's switch |
-//! | `nfs` | what lets a jailed process write disks on NFS |
-//! | `delta` | delta disks from blanks |
-//! | `volumes` | disks of volumes: made, grown, and put back |
-//! | `direct` | whether they are written past the host's page cache |
-//! | `open_disk` | disks of volumes that a process has open: snapshots, backups, moves |
-//! | `block_node` | what its monitor says of such a disk |
-//! | `nbd` | reads what it shows |
-//! | `storage_daemon` | has a disk open that no machine has |
-//! | `process` | the process: start, find again, end |
-//! | `start` | a process from its command line to a monitor that answers |
-//! | `sockets` | its sockets, under paths of any length |
-//! | `qmp` | its monitor |
-//! | `running` | these together, as one running machine |
-//! | `migration` | its state on the way to another host |
-//! | `mirroring` | disks that go along |
-//! | `kernel_image` | the guest's kernel, unpacked for translated guests |
-//! | `host_cpu` | which CPU level it can give guests |
-//! | `probe` | whether KVM really runs a guest here |
+//! | `options` | operator configuration |
+//! | `command_line` | QEMU's arguments; pure |
+//! | `clones` | VMs that start from a template instead of booting |
+//! | `confinement` | NUMA binding and control groups |
+//! | `jail` | the sandbox around the process |
+//! | `cable` | the NIC socket or tap to the host's switch |
+//! | `nfs` | write access to disks on NFS for a jailed process |
+//! | `delta` | creates delta disks from blanks |
+//! | `volumes` | creates, grows and reverts volume disks |
+//! | `direct` | direct I/O, which bypasses the host page cache |
+//! | `open_disk` | snapshots, backups and moves of open volume disks |
+//! | `block_node` | monitor queries about such a disk |
+//! | `nbd` | reads an exported disk |
+//! | `storage_daemon` | opens a disk that no VM has open |
+//! | `process` | spawns, finds and kills the process |
+//! | `start` | starts a process and connects to its monitor |
+//! | `sockets` | Unix sockets under paths of any length |
+//! | `qmp` | the monitor client |
+//! | `running` | a running VM: process, monitor and sockets |
+//! | `migration` | live migration of VM state |
+//! | `mirroring` | storage migration |
+//! | `kernel_image` | unpacks the guest kernel for TCG guests |
+//! | `host_cpu` | detects the CPU level available to guests |
+//! | `probe` | tests whether KVM can run a guest |
 //!
-//! Promises: what [`Hypervisor`] promises. Every launch checks again that the guest's kernel is there,
-//! for a node lives longer than a package.
+//! The guarantees of [`Hypervisor`] apply. Every launch checks that the guest kernel still exists,
+//! because packages can change while a node runs.
 
 mod block_node;
 pub(crate) mod cable;

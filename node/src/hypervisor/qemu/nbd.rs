@@ -1,10 +1,10 @@
-//! Reads a disk that QEMU shows over a socket: a client of the NBD protocol, as far as QEMU speaks it.
+//! A minimal NBD client that reads a disk exported by QEMU over a socket.
 //!
-//! Fixed newstyle negotiation, structured replies, and at most one context: a dirty bitmap. See
-//! <https://github.com/NetworkBlockDevice/nbd/blob/master/doc/proto.md>.
+//! It supports fixed newstyle negotiation, structured replies and at most one metadata context, a
+//! dirty bitmap. See <https://github.com/NetworkBlockDevice/nbd/blob/master/doc/proto.md>.
 //!
-//! Promises: whoever broke out of a guest may speak on the other side. What is kept of it is bounded by what was
-//! asked for, and no answer is more than a wrong one.
+//! The server is untrusted, because a guest may have compromised QEMU. Memory use is bounded by the
+//! size of the request, and the worst a reply can be is wrong.
 
 use super::super::disk::{PIECE, Shown, content, pieces, place};
 use berth_model::Bytes;
@@ -42,7 +42,7 @@ const DIRTY: u32 = 1;
 /// So much of a disk is asked about at once.
 const STATUS_MAX: u64 = 1 << 31;
 
-/// A disk that is shown.
+/// A connection to an exported disk.
 #[derive(Debug)]
 pub struct Client<S> {
     stream: BufReader<S>,

@@ -1,16 +1,20 @@
-//! Disks of volumes that a QEMU process has open: a machine's, or one of `qemu-storage-daemon`, which has no
-//! guest.
+//! Operations on a volume disk that a QEMU process has open. The process is a VM or a
+//! `qemu-storage-daemon`, which has no guest.
 //!
 //! ```text
-//!  a guest writes it:  disk ◄── guest
-//!                       │ what is overwritten is copied first
+//!  with a guest:       disk ◄── guest
+//!                       │ copy before write
 //!                       ▼
 //!                      scratch, over the disk ──► export ──► NBD socket
-//!  nobody writes it:   disk ────────────────────► export ──► NBD socket
+//!  without a guest:    disk ────────────────────► export ──► NBD socket
 //! ```
-//! Promises: whatever an earlier node began here is ended by `hide` and `end_mirror`, and each step may be done
-//! twice. A scratch that cannot be written costs the backup, never a guest's write.
-//! Does not: keep two jobs of one disk apart.
+//!
+//! Guarantees:
+//! - `hide` and `end_mirror` also clean up operations that a previous node process started.
+//! - Every step is idempotent.
+//! - A scratch image that cannot be written fails the backup, never a guest write.
+//!
+//! The caller must serialise the jobs of one disk.
 
 use super::block_node::{self, Mirror, MirrorState, Node, SINCE};
 use super::command_line;
@@ -47,7 +51,7 @@ pub struct QemuDisk {
     pub process: Process,
 }
 
-/// Who has the disk open.
+/// The kind of process that has the disk open.
 #[derive(Debug)]
 pub enum Process {
     Machine { image_tool: PathBuf },

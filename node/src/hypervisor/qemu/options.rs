@@ -1,4 +1,4 @@
-//! What an operator decides about QEMU on a host.
+//! The operator's QEMU configuration for a host.
 
 use super::super::{Deadlines, LaunchError};
 use super::clones::ClonesOptions;

@@ -1,9 +1,12 @@
-//! Whether KVM really runs a guest here: a device file proves nothing, so one is booted.
+//! Tests whether KVM works by booting a guest. The presence of the device file proves nothing.
 //!
-//! Promises: the answer comes within a few seconds; a guest that hangs is ended; the answer is kept
-//! for this boot of the machine and this QEMU, kernel and agent, and asked for anew when one changes; a no
-//! is kept only once it was heard twice, as a busy machine may miss the limit. Does not: tell why KVM does
-//! not work.
+//! Guarantees:
+//! - The probe finishes within a few seconds, and a hung guest is killed.
+//! - The result is cached for this host boot, QEMU, guest kernel and guest agent.
+//! - A failure is final only after it has occurred twice, because a busy host may miss the
+//!   deadline.
+//!
+//! The probe does not diagnose why KVM fails.
 
 use super::command_line::{self, Machine, Uplink};
 use super::confinement::Hold;
@@ -24,7 +27,7 @@ const FILE: &str = "accelerator.json";
 /// So many probes fail before KVM counts as broken.
 const FAILURES: u32 = 2;
 
-/// What was found, and what it holds for.
+/// A probe result and the conditions it is valid for.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Finding {
     #[serde(flatten)]
@@ -35,6 +38,7 @@ struct Finding {
     failures: u32,
 }
 
+/// The conditions that a cached result depends on.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Grounds {
     boot_id: String,

@@ -1,11 +1,13 @@
-//! The QEMU process: started so that it outlives the node, and found again after the node's restart.
+//! The QEMU process: spawned so that it outlives the node, and found again after a node restart.
 //!
-//! Promises: it is a session of its own with its output in files, so nothing of the node's end
-//! reaches it; its pid is in the run directory before its program is loaded, so a node that dies at
-//! any moment leaves nothing that cannot be found. It is recognised by boot id, pid and its own
-//! name on its command line (which holds container and epoch), so a pid that was given out again
-//! is never taken for it.
-//! Does not: speak to it.
+//! Guarantees:
+//! - It runs in its own session with its output in files, so the node's exit does not affect it.
+//! - Its pid is written to the run directory before `exec`, so a node crash never leaves an
+//!   untracked process.
+//! - It is identified by boot id, pid and the name on its command line, which contains the
+//!   container and epoch. A reused pid is never mistaken for it.
+//!
+//! The monitor connection is handled elsewhere.
 
 use super::confinement::Entrance;
 use rustix::process::{Pid, PidfdFlags, Signal, WaitId, WaitIdOptions};
@@ -36,7 +38,7 @@ const JOIN: u8 = 1;
 const BIND: u8 = 2;
 const PART: u8 = 3;
 
-/// A process that is surely ours, dead or alive.
+/// A process, alive or dead, that is verified to be this hypervisor.
 #[derive(Debug)]
 pub struct Process {
     pid: u32,

@@ -1,4 +1,4 @@
-//! Short-lived programs that the node asks for something, and the tails of what they said.
+//! Runs short-lived helper programs and extracts the tail of their output.
 
 use crate::hypervisor::LaunchError;
 use std::ffi::OsStr;

@@ -1,11 +1,14 @@
-//! A client of QEMU's machine protocol: one JSON document a line, over a unix socket.
+//! A client for the QEMU Machine Protocol (QMP): one JSON document per line, over a Unix socket.
 //!
-//! Small and our own: the generated bindings know a fixed list of events and end the connection at
-//! one that a newer QEMU added.
+//! The generated bindings are not used, because they know a fixed list of events and close the
+//! connection on an event from a newer QEMU.
 //!
-//! Promises: every command ends within its time limit, also when QEMU is frozen; what QEMU says out
-//! of turn is kept (who had the power switched off) or dropped; a line has a limit.
-//! Does not: connect again by itself.
+//! Guarantees:
+//! - Every command completes or times out, even if QEMU is frozen.
+//! - Asynchronous events are recorded, such as the cause of a shutdown, or dropped.
+//! - Line length is bounded.
+//!
+//! The client does not reconnect.
 
 use crate::hypervisor::MonitorError;
 use berth_model::Timestamp;
@@ -33,9 +36,10 @@ const ANSWER_LIMIT: Duration = Duration::from_secs(5);
 /// As long as it takes to write the tables of a large disk on a slow datastore.
 const SNAPSHOT_LIMIT: Duration = Duration::from_secs(60);
 
+/// The result of a command.
 type Answer = Result<Value, MonitorError>;
 
-/// What QEMU is told.
+/// A QMP command.
 #[derive(Debug)]
 pub struct Command {
     name: String,
@@ -72,7 +76,7 @@ impl Command {
     }
 }
 
-/// A command on its way, and a file that goes with it.
+/// A queued command and the file descriptor to send with it.
 struct Order {
     document: Value,
     file: Option<OwnedFd>,
@@ -255,7 +259,7 @@ fn quoted(said: &str) -> String {
     said.chars().take(QUOTED_MAX).collect()
 }
 
-/// Where answers and events go.
+/// The destinations of responses and events.
 struct Heard {
     /// Whoever waits for an answer, the longest first.
     waiting: VecDeque<oneshot::Sender<Answer>>,
@@ -372,7 +376,7 @@ async fn send_with(
     }
 }
 
-/// Documents as they come. `next` may be dropped and called again: what was read stays in `line`.
+/// A reader of JSON lines. `next` is cancellation-safe, because partial input stays in `line`.
 struct Lines<R> {
     read: BufReader<R>,
     line: Vec<u8>,

@@ -1,4 +1,4 @@
-//! One QEMU process with its monitor and its sockets, whoever started it.
+//! A running QEMU process with its monitor and sockets, whether launched or adopted.
 
 use super::block_node::Node;
 use super::confinement::Hold;

@@ -1,9 +1,8 @@
-//! Unix sockets in a run directory, whose path may be longer than a socket address can be.
+//! Unix sockets in a run directory, whose path may be too long for a socket address.
 //!
-//! The node binds and listens itself and hands the sockets to QEMU: a connection can be made at once
-//! and waits in the backlog, so nothing has to look again and again for a socket to appear. Paths
-//! go through a descriptor of the directory, because a socket address holds 107 bytes and a
-//! container id alone is 64.
+//! The node binds and listens, then passes the sockets to QEMU. A connection can be made at once
+//! and waits in the backlog, so nothing polls for a socket to appear. Paths go through a directory
+//! descriptor, because a socket address holds 107 bytes and a container id alone takes 64.
 
 use std::io;
 use std::os::fd::{AsRawFd as _, OwnedFd};

@@ -1,4 +1,5 @@
-//! One QEMU process from its command line to a monitor that answers, and its excuses in our words.
+//! Starts a QEMU process, connects to its monitor, and translates its start-up failures into
+//! errors.
 
 use super::super::{LaunchError, LaunchPlan, MonitorError, VolumeDisk};
 use super::command_line::Listeners;

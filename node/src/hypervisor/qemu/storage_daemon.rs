@@ -1,12 +1,16 @@
-//! `qemu-storage-daemon`, which opens the disks of volumes that no machine has.
+//! Runs `qemu-storage-daemon` to open a volume disk that no VM has open.
 //!
 //! ```text
-//! <run>/disks/<volume>/      sockets, pid file, what it said
+//! <run>/disks/<volume>/      sockets, pid file, output
 //! ```
-//! Promises: it locks a disk as a machine does, and closes it in order, also when it is dropped. Whoever finds
-//! one that an earlier node left ends it. It has a control group of its own, and of the node's rights only that to
-//! open disks of any owner.
-//! Does not: become another user, for it cannot. So a disk is looked at before it is opened.
+//!
+//! Guarantees:
+//! - The daemon locks the disk as a VM does, and closes it cleanly, even on drop.
+//! - A daemon left by a previous node process is stopped when it is found.
+//! - It has its own control group, and keeps only the capability to open disks of any owner.
+//!
+//! The daemon cannot switch to another user, so a disk's header is checked before the disk is
+//! opened.
 
 use super::command_line::{self, Uplink, UserNetwork};
 use super::confinement::{self, Entrance};

@@ -1,8 +1,8 @@
-//! The rate of the host's time stamp counter, which translated guests read as it is.
+//! Measures the frequency of the host's time stamp counter, which TCG guests read directly.
 //!
-//! Measured against the monotonic clock, because `/proc/cpuinfo` shows the rate of the moment. A
-//! guest that is told a wrong rate has a wrong clock, so on any doubt there is no answer and guests
-//! calibrate themselves.
+//! The measurement uses the monotonic clock, because `/proc/cpuinfo` shows the momentary CPU
+//! frequency. A wrong value gives the guest a wrong clock, so a doubtful result is discarded and
+//! guests calibrate themselves.
 
 use std::time::Duration;
 

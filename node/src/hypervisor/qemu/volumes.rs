@@ -1,13 +1,16 @@
-//! Disks of volumes: made for the first container VM that has one, grown under whoever has it, and put back to a
-//! snapshot.
+//! Volume disks: created on first use, grown while in use, and reverted to snapshots.
 //!
 //! ```text
-//! <datastore>/blanks/empty-volume-<bytes>.qcow2     an empty file system, made once a size
+//! <datastore>/blanks/empty-volume-<bytes>.qcow2     an empty file system, created once per size
 //! <datastore>/volumes/<folder>/<id>/volume.qcow2    a copy of that
 //! ```
-//! Promises: a disk appears whole or not at all, and lasts; one that should be there is never made anew; none
-//! shrinks.
-//! Does not: delete, or know who may have a disk.
+//!
+//! Guarantees:
+//! - A disk appears atomically and durably.
+//! - A missing disk that should exist is never recreated.
+//! - A disk never shrinks.
+//!
+//! Deletion and access control are handled elsewhere.
 
 use super::block_node::{Node, snapshot};
 use super::delta::{self, Makers};

@@ -1,5 +1,5 @@
-//! Locks on disks, as QEMU keeps them: one machine writes, or any number of them read. And what QEMU would keep in
-//! the disks of volumes.
+//! Simulates QEMU's image locks (one writer or any number of readers) and the metadata that QEMU
+//! stores in volume disks.
 
 use crate::hypervisor::{Ended, LaunchError};
 use berth_model::{VolumeId, VolumeSnapshot};
@@ -15,7 +15,7 @@ pub struct Disks {
     pub kept: DashMap<VolumeId, Kept>,
 }
 
-/// What lies in the disk of a volume beside its content.
+/// The metadata stored in a volume's disk.
 #[derive(Debug, Default)]
 pub struct Kept {
     pub snapshots: Vec<VolumeSnapshot>,
@@ -24,7 +24,7 @@ pub struct Kept {
     pub copy: Option<PathBuf>,
 }
 
-/// It holds the disk until its end is told.
+/// A lock holder. It holds the disk until its exit is reported.
 #[derive(Debug)]
 struct Holder {
     writes: bool,

@@ -1,6 +1,6 @@
-//! Processes beside the scripted one: they play the same steps, but only those that take no time, and
-//! `cat`, which gives back its input until that ends. With `never-ready` one does not start, and with `mute`
-//! it takes no input and does not end.
+//! Simulated execs. They support the script steps that take no time, and `cat`, which echoes stdin
+//! until it closes. With `never-ready` an exec never starts. With `mute` it reads no input and
+//! never exits.
 
 use super::script::{Script, Step};
 use berth_model::exec::{FromExec, OUTPUT_WINDOW, ToExec, output_cost};
@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 const SIGTERM: u8 = 15;
 
-/// Those that are still there.
+/// The execs that are still running.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Beside(BTreeMap<u32, Cat>);
 

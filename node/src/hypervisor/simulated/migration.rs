@@ -1,6 +1,7 @@
-//! A scripted guest on its way to another hypervisor, which may be of another process.
+//! Migrates a scripted guest to another hypervisor, which may be in another process.
 //!
-//! With a bandwidth it takes as long as its machine's memory would, and says blanks meanwhile.
+//! With a bandwidth limit, the migration takes as long as the VM's memory would, and sends padding
+//! meanwhile.
 
 use super::SimulatedVm;
 use super::guest::{Control, Saved};
@@ -16,7 +17,7 @@ use tokio::task::AbortHandle;
 /// Between two blanks.
 const BEAT: Duration = Duration::from_millis(100);
 
-/// State that goes out or comes in.
+/// An outgoing or incoming state transfer.
 #[derive(Debug)]
 pub struct Flow {
     task: AbortHandle,

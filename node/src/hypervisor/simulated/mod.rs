@@ -1,29 +1,34 @@
-//! A hypervisor without machines: each container VM plays a script, for benchmarks, simulations and the
-//! tests of the actor.
+//! A hypervisor without real VMs, for benchmarks, simulations and the actor's tests. Each container
+//! VM runs a script.
 //!
-//! The script is the container's command, steps separated by `;`, a leading `sh -c` ignored:
+//! The script is the container's command. Steps are separated by `;`, and a leading `sh -c` is
+//! ignored.
 //!
-//! | step | does |
+//! | step | effect |
 //! |---|---|
-//! | `print TEXT`, `warn TEXT` | one line on stdout, stderr |
-//! | `sleep SECONDS` | waits, by the runtime's clock, which tests may hold |
-//! | `cat` | stdin to stdout, until stdin ends |
+//! | `print TEXT`, `warn TEXT` | writes one line to stdout, stderr |
+//! | `sleep SECONDS` | waits on the runtime's clock, which tests may pause |
+//! | `cat` | copies stdin to stdout until stdin closes |
 //! | `exit CODE` | ends the process |
-//! | `settle SECONDS` | from now on the guest writes its disk for so long once its process has ended |
-//! | `stubborn` | from now on no signal but SIGKILL ends it |
-//! | `immortal` | not even that |
-//! | `vanish` | the machine ends without a word |
-//! | `fail-launch`, `never-ready`, `fail-setup`, `missing`, `mute` | the machine does not start, the agent never comes, the surroundings cannot be made, the program is not found, the agent falls silent |
+//! | `settle SECONDS` | makes the guest flush its disk for this long after the process exits |
+//! | `stubborn` | ignores every signal but SIGKILL from here on |
+//! | `immortal` | ignores SIGKILL too |
+//! | `vanish` | stops the VM without an exit status |
+//! | `fail-launch` | the VM does not start |
+//! | `never-ready` | the guest agent never responds |
+//! | `fail-setup` | container setup fails |
+//! | `missing` | the program is not found |
+//! | `mute` | the guest agent becomes unresponsive |
 //!
-//! Anything else runs until a signal ends it, which a paused process hears when it goes on. The guest's half
-//! of the protocol is the real one.
+//! Any other command runs until a signal ends it. A paused process receives the signal when it
+//! resumes. The guest side of the protocol is the real one.
 //!
-//! There is no cable to the switch, though a guest says that it has the NICs that it is told of.
+//! There is no connection to the switch, but a guest reports the NICs that it was given. NUMA nodes
+//! and shares are recorded and have no effect. Disks are locked as in QEMU but never created, and
+//! operations on an open disk are recorded.
 //!
-//! NUMA nodes and shares are taken and kept, and change nothing. Disks are locked as QEMU locks them, and none
-//! is made; what is done to an open one is remembered.
-//!
-//! Promises: what [`Hypervisor`] promises, within one process. Does not: outlive it, but by a migration.
+//! The guarantees of [`Hypervisor`] apply within one process. A VM outlives the process only by
+//! migration.
 
 mod disks;
 mod exec;

@@ -1,5 +1,5 @@
-//! A volume's disk that is open: snapshots and marks are remembered, and it shows its file's bytes, if there is one.
-//! All of it may have changed.
+//! A simulated open volume disk. It records snapshots and dirty bitmaps and exports the bytes of
+//! its file, if one exists. The whole disk is reported as changed.
 
 use super::disks::{Disks, Kept};
 use crate::hypervisor::disk::{MIRROR, content, pieces, place};

@@ -1,8 +1,9 @@
-//! What a simulated container VM plays, read from its command.
+//! Parses the script of a simulated container VM from its command.
 
 use berth_model::ContainerSpec;
 use std::time::Duration;
 
+/// One step of a script.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Step {
     Print(String),

@@ -1,7 +1,7 @@
-//! Names, inodes and attributes of a tree, as a squashfs has them. Pure.
+//! Encodes the names, inodes and attributes of a tree as squashfs tables. Pure.
 //!
-//! Children come before their directory, since a directory says where their inodes are. Every inode is
-//! written in its long form, which has room for all that one may say.
+//! Children precede their directory, because a directory records the positions of their inodes.
+//! Every inode uses the extended form, which can hold all fields.
 
 use super::NO_INDEX;
 use super::data::Extent;

@@ -1,4 +1,4 @@
-//! The part of a disk that holds what is in files. Layers write to it at once, each file in one piece.
+//! The file data area of a squashfs. Layers write to it concurrently, and each file is contiguous.
 
 use std::fs::File;
 use std::io::{self, Read};

@@ -1,13 +1,17 @@
-//! Writes squashfs, version 4.0 with lz4, of files that are there before their names are known.
+//! A squashfs writer (version 4.0, LZ4) that stores file data before the file names are known.
 //!
 //! ```text
-//!  options │ data of files, as they come │ inodes │ directories │ lookup │ owners │ attributes
+//!  options │ data of files, on arrival   │ inodes │ directories │ lookup │ owners │ attributes
 //!  DataArea ◄─ many layers at once         Catalog ◄─ one tree, once the last layer is known
 //! ```
-//! Promises: a kernel mounts what comes out; data whose file got no name is erased from the disk and takes
-//! no room on it; the same data and tree give the same files. Does not: put tails of files together in
-//! fragments, so that a file can be erased alone. The format is described in the kernel's
-//! Documentation/filesystems/squashfs.rst and fs/squashfs/squashfs_fs.h.
+//!
+//! Guarantees:
+//! - The kernel can mount the output.
+//! - The data of a file that never gets a name is erased and takes no disk space.
+//! - The same data and tree produce the same files.
+//!
+//! File tails are not packed into fragments, so each file can be erased on its own. The format is
+//! described in the kernel's Documentation/filesystems/squashfs.rst and fs/squashfs/squashfs_fs.h.
 
 mod catalog;
 mod data;

@@ -1,4 +1,4 @@
-//! A table of a squashfs: bytes in blocks of 8 KiB, each compressed if that makes it smaller. Pure.
+//! A squashfs metadata table: blocks of 8 KiB, each compressed if that makes it smaller. Pure.
 
 const BLOCK: usize = 8192;
 /// In a block's length: it is not compressed.
@@ -11,7 +11,7 @@ pub struct Table {
     starts: Vec<u64>,
 }
 
-/// Where something stands in a table.
+/// A position in a table.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Place {
     /// Where its block begins in the packed table.

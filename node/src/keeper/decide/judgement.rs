@@ -1,4 +1,4 @@
-//! How leases and node stand, in the words that people and the node are told.
+//! The health of the leases and the node, as logged and as reported to the node.
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -20,13 +20,14 @@ pub enum NodeState {
     Silent,
 }
 
+/// The current health of the leases and the node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Judgement {
     pub leases: BTreeMap<String, LeaseState>,
     pub node: Option<NodeState>,
 }
 
-/// Something that people should hear of.
+/// A health change to log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Turn {
     Lease { datastore: String, state: LeaseState },

@@ -1,20 +1,23 @@
-//! What the keeper makes of what it knows: when to renew, and which runs to freeze, thaw and kill.
+//! The keeper's decision logic: when to renew leases, and which runs to freeze, thaw or kill. Pure.
 //!
 //! ```text
-//!             a lease of its disks is about to end
-//!  executing ─────────────────────────────────────► frozen       only what is exactly-one
+//!             a lease of its disks is about to expire
+//!  executing ─────────────────────────────────────► frozen       exactly-one runs only
 //!      │     ◄─────────────────────────────────────   │
-//!      │         each is renewed, and looked at       │ fenced
-//!      │ fenced: grace over, or a lease about to end  ▼
-//!      └──────────────────────────────────────────► killed ─ gone ─► the fence is obeyed
+//!      │        all leases renewed, fences read       │ fenced
+//!      │ fenced: grace over, or a lease is expiring   ▼
+//!      └──────────────────────────────────────────► killed ─ exited ─► the fence is applied
 //! ```
 //!
-//! Whoever drives it tells it what happened ([`Keeper::hear`], [`Keeper::renewed`]), and several times a
-//! second asks for [`Keeper::renewals`] and then [`Keeper::decide`].
+//! The caller reports events with [`Keeper::hear`] and [`Keeper::renewed`]. Several times a second
+//! it calls [`Keeper::renewals`] and then [`Keeper::decide`].
 //!
-//! Promises: an exactly-one run does not execute once a witness may say that a lease of one of its disks has
-//! ended with a fence that names it (`a_fenced_run_never_executes_once_its_lease_is_said_to_have_ended`). No
-//! answer waits for IO: a write that hangs is seen by its absence. A new keeper vouches for nothing. Pure.
+//! Guarantees:
+//! - An exactly-one run does not execute once a witness could report the lease of one of its disks
+//!   as expired under a fence that lists the run
+//!   (`a_fenced_run_never_executes_once_its_lease_is_said_to_have_ended`).
+//! - No decision waits for I/O. A hung write is detected by its missing result.
+//! - A newly started keeper assumes that it holds no lease.
 
 mod judgement;
 mod obedience;
@@ -43,6 +46,7 @@ const NODE_PATIENCE: Millis = 1_500;
 /// An older survey may miss runs.
 const SURVEY_AGE_MAX: Millis = 2_000;
 
+/// The keeper's configuration for its decisions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Policy {
     /// How long leases last, until the node says otherwise.
@@ -65,6 +69,7 @@ pub struct Survey {
     pub runs: Vec<Run>,
 }
 
+/// One run found by a survey.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Run {
     pub id: RunId,
@@ -98,7 +103,7 @@ pub struct Renewal {
     pub spent: Vec<FenceNumber>,
 }
 
-/// Each may be done twice.
+/// An action on a run. Every action is idempotent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
     Freeze,
@@ -106,6 +111,7 @@ pub enum Step {
     Kill,
 }
 
+/// The output of one decision round.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Decision {
     pub steps: Vec<(RunId, Step)>,
@@ -133,7 +139,7 @@ pub struct Keeper {
     leaves_since: Option<Millis>,
 }
 
-/// What was done to a run whose process is still there.
+/// The action last taken on a run whose process still exists.
 #[derive(Clone, Copy, Debug)]
 enum Hold {
     Frozen { since: Millis },

@@ -1,7 +1,9 @@
-//! The fences that a keeper has seen, from the first look until they are of no more use.
+//! Tracks the fences that a keeper has seen, from discovery until they are no longer needed.
 //!
-//! Promises: a fence is obeyed only by a survey that began after it was known, so a run that slipped past the
-//! node's own look for fences is in that survey. One that was seen is not forgotten before it is obeyed.
+//! Guarantees:
+//! - Only a survey that started after a fence was known can mark it as applied. A run that passed
+//!   the node's fence check is therefore in that survey.
+//! - A fence is never forgotten before it is applied.
 
 use super::{Activity, Millis, RunId, Survey};
 use berth_model::availability::FenceNumber;
@@ -11,11 +13,13 @@ use std::collections::BTreeMap;
 /// For so long an obeyed fence stays, for witnesses to hear of that and for orders that are still on their way.
 const KEPT: Millis = 600_000;
 
+/// The fences known to the keeper.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Obedience {
     fences: BTreeMap<FenceNumber, Known>,
 }
 
+/// One tracked fence.
 #[derive(Clone, Debug)]
 struct Known {
     since: Millis,
@@ -24,6 +28,7 @@ struct Known {
     stage: Stage,
 }
 
+/// The progress of applying a fence.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
     Open,

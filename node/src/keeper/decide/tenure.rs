@@ -1,8 +1,10 @@
-//! What the keeper knows of its lease on one datastore.
+//! The state of the keeper's lease on one datastore.
 //!
-//! Promises: a renewal counts from when it began, and only once it was written and the fences were read. What may
-//! have been written counts against the keeper at once: a witness may read a shorter lease of which the keeper
-//! never hears again.
+//! Guarantees:
+//! - A renewal is valid from its start time, but only after the write has succeeded and the fences
+//!   have been read.
+//! - A write that may have happened counts against the keeper at once, because a witness may read a
+//!   shorter lease whose write never returns.
 
 use super::{LeaseState, Millis, Policy, Renewal};
 use berth_model::availability::FenceNumber;
@@ -15,6 +17,7 @@ const RETRY: Millis = 250;
 /// So long before its lease ends a run is frozen; two fifths of a lease if that is less.
 const MARGIN: Millis = 2_000;
 
+/// The keeper's view of its own lease on one datastore.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Tenure {
     /// An exactly-one run has a disk there.
@@ -30,6 +33,7 @@ pub(super) struct Tenure {
     fences: Vec<FenceNumber>,
 }
 
+/// A renewal in progress.
 #[derive(Clone, Debug)]
 struct Attempt {
     renewal: Renewal,
@@ -37,6 +41,7 @@ struct Attempt {
     outcome: Outcome,
 }
 
+/// The result of a renewal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Outcome {
     Open,

@@ -1,12 +1,18 @@
-//! Processes beside a container's main one, for clients: create, start, look, resize.
+//! Execs: creates, starts, inspects and resizes additional processes in a container.
 //!
 //! ```text
 //!  Create ─► Created ─ Start ─► Starting ─► Running ─► Ended     kept in memory, see [`Execs`]
 //!                        └─ attached: output and stdin over this stream, at the client's pace
 //! ```
-//! Promises: the end of one is known as long as it is remembered, also when its client left before;
-//! a client that leaves ends stdin, not the process; of a run that moves, clients are told where to go on or to ask,
-//! see `moving`. Does not: survive this process: an exec of an earlier one runs on, and nobody can ask for it any more.
+//!
+//! Guarantees:
+//! - An exec's exit code is available while the exec is remembered, even if its client has
+//!   disconnected.
+//! - A disconnect closes stdin but does not end the process.
+//! - If the run migrates, clients are redirected (see `moving`).
+//!
+//! Exec state does not survive a node restart. The process keeps running but can no longer be
+//! queried.
 
 mod moving;
 mod remembered;
@@ -28,7 +34,7 @@ use bytes::Bytes;
 
 const SIGKILL: u8 = 9;
 
-/// An exec from its creation or one move to the next.
+/// An exec's stay on one host, from its creation or a migration to the next migration.
 #[derive(Clone, Copy)]
 struct Leg {
     container: ContainerId,
@@ -36,7 +42,7 @@ struct Leg {
     number: u64,
 }
 
-/// A process that is being started, or has come from another host.
+/// A process that is starting, or has arrived from another host.
 struct Started {
     leg: Leg,
     exec: Exec,

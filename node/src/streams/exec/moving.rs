@@ -1,12 +1,16 @@
-//! Execs that go along with their run.
+//! Migrates execs with their run.
 //!
 //! ```text
-//!  source:  what it has heard ─► client, Moved { to, leg }, stdin that was not taken
-//!     │ the link to the agent, and what clients know of each
-//!  target:  what it hears waits, within its credit ─► Follow { leg } ─► client
+//!  source:  received output ─► client, then Moved { to, leg } and undelivered stdin
+//!     │ the guest channel, and the client-visible state of each exec
+//!  target:  output is buffered within its credit ─► Follow { leg } ─► client
 //! ```
-//! Promises: nothing is answered of a container VM's execs while they are coming; one whose client does not come after
-//! it is left. Does not: take along more than the latest of those that do not run.
+//!
+//! Guarantees:
+//! - Requests about a container VM's execs wait while the execs are in transit.
+//! - An exec whose client does not follow it is detached.
+//!
+//! Of the execs that are not running, only the most recent are migrated.
 
 use super::remembered::Session;
 use super::{Execs, Leg, Started, leave};
@@ -22,7 +26,7 @@ const IDLE_MAX: usize = 64;
 /// More than an agent runs at once, and those.
 const MOVED_MAX: usize = 2048;
 
-/// What the source of a migration has said of them.
+/// The execs that the source of a migration has announced.
 pub struct Coming {
     execs: Execs,
     container: ContainerId,

@@ -1,7 +1,9 @@
-//! What this node knows of execs, in memory.
+//! The in-memory table of this node's execs.
 //!
-//! Promises: one that runs is not forgotten for others; what a stream says of a leg that is over changes nothing of a
-//! later one, though the run has come back.
+//! Guarantees:
+//! - A running exec is never evicted.
+//! - An update from a finished leg does not affect a later leg, even if the run has returned to
+//!   this host.
 
 use super::{Leg, Started};
 use crate::vm::ExecHandle;
@@ -20,6 +22,7 @@ const REMEMBERED_MAX: usize = 4096;
 #[derive(Clone, Default)]
 pub struct Execs(pub(super) Rc<RefCell<Remembered>>);
 
+/// The contents of the exec table.
 #[derive(Default)]
 pub(super) struct Remembered {
     pub sessions: BTreeMap<ExecId, Session>,
@@ -31,6 +34,7 @@ pub(super) struct Remembered {
     pub unfollowed: BTreeMap<(ExecId, u64), Started>,
 }
 
+/// The state of one exec.
 pub(super) struct Session {
     pub container: ContainerId,
     pub epoch: Epoch,

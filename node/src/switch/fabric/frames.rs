@@ -1,4 +1,4 @@
-//! Ethernet frames: tags, heads, and the addresses of what is in them.
+//! Ethernet frames: tags, headers and the addresses in their payloads.
 
 use super::Lost;
 use berth_model::network::Nic;

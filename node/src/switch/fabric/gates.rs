@@ -1,9 +1,9 @@
-//! What is enforced at each NIC of this host, as its network, its container and itself have it.
-//! Pure.
+//! The policy enforced at each local NIC, derived from its network, its container and its own
+//! settings. Pure.
 //!
-//! Published ports are ports of hosts on networks of ours, and the container's own behind them are
-//! what others reach. On a network of the building they are ports of the container's own address
-//! there, if that is its way out.
+//! On berth's own networks, published ports are host ports, and peers connect to the container
+//! ports behind them. On an external network, they are ports of the container's own address, if
+//! that network is its default route.
 
 use crate::switch::state::Cable;
 use berth_model::network::{Network, Nic, Rates};
@@ -12,7 +12,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 
-/// Of one NIC.
+/// The policy of one NIC.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Gate {
     pub nic: (NetworkId, Ipv4Addr),
@@ -31,7 +31,7 @@ pub struct Gate {
     subnet: Option<Subnet>,
 }
 
-/// Who is at the other end.
+/// The kind of peer at the other end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Whence {
     /// Another on the same network.

@@ -1,7 +1,7 @@
-//! Heads of IP packets: who speaks with whom, and what tells who began. Pure.
+//! Parses IP headers: the endpoints of a packet, and whether it opens a connection. Pure.
 //!
-//! Promises: any bytes are a head or none. Does not: look behind extension headers but the
-//! fragment's; a conversation that hides there is [`Kind::Other`].
+//! Any input yields a header or none. Of the IPv6 extension headers, only the fragment header is
+//! parsed. Traffic behind any other is [`Kind::Other`].
 
 use berth_model::Protocol;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -22,6 +22,7 @@ const ACK: u8 = 0x10;
 const TCP_CHECKSUM: usize = 16;
 const UDP_CHECKSUM: usize = 6;
 
+/// The parsed headers of an IP packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Head {
     pub from: IpAddr,
@@ -31,6 +32,7 @@ pub struct Head {
     start: usize,
 }
 
+/// The role of a packet in its connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     /// `call`: the first packet of a connection; never with UDP.
@@ -51,6 +53,7 @@ pub enum Kind {
     Other,
 }
 
+/// Selects the source or the destination of a packet.
 #[derive(Clone, Copy)]
 pub enum End {
     From,
@@ -101,7 +104,8 @@ impl Head {
     }
 }
 
-/// From, to, protocol, where that begins, and whether it began in an earlier fragment.
+/// Source, destination, protocol, payload offset, and whether the payload began in an earlier
+/// fragment.
 type Start = (IpAddr, IpAddr, u8, usize, bool);
 
 fn ipv4(packet: &[u8]) -> Option<Start> {

@@ -1,8 +1,8 @@
-//! IPv6 on networks of ours: each address has an IPv4 address at its end, and who has the one has
-//! the other. Who has which MAC is asked in packets there, and answered here. Pure.
+//! IPv6 on berth's own networks. Each IPv6 address ends in the IPv4 address of the same NIC. The
+//! switch answers neighbour solicitations itself. Pure.
 //!
-//! Promises: no guest hears what another says of MACs, routers or prefixes. Does not: carry what is
-//! for groups; nothing needs it but such questions.
+//! No guest receives another guest's neighbour, router or prefix advertisements. Multicast is not
+//! forwarded, because only neighbour discovery needs it.
 
 use super::heads::{Head, ICMPV6, Kind};
 use super::{Lost, frames};

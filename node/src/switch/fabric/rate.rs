@@ -1,10 +1,8 @@
-//! How long a NIC's next frame has to wait, so that it sends or gets no more than it may. Pure:
-//! time comes in.
+//! Rate limiting: computes how long a NIC's next frame must wait. Pure. The caller supplies the
+//! time and does the waiting.
 //!
-//! The algorithm is the generic cell rate algorithm of ATM: one time says all, that at which what
-//! was sent would be through at the given rate.
-//!
-//! Promises: nothing is lost here. Does not: wait.
+//! This is the generic cell rate algorithm of ATM. Its only state is the time at which the data
+//! sent so far would finish at the configured rate. No frame is dropped.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,13 +10,14 @@ use std::time::Duration;
 /// So much of its time a NIC may be ahead: more than timers are late.
 const AHEAD: Duration = Duration::from_millis(20);
 
+/// The rate limiter of one NIC, in one direction.
 pub struct Bucket {
     /// A second.
     bytes: u64,
     through: Duration,
 }
 
-/// Those of a cable's NICs, one way.
+/// The rate limiters of a VM's NICs, in one direction.
 #[derive(Default)]
 pub struct Buckets(BTreeMap<u8, Bucket>);
 

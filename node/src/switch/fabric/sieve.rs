@@ -1,6 +1,7 @@
-//! Trust levels: which frames may leave a NIC, and which may reach it. Pure: time comes in.
+//! The packet filter for trust levels: decides which frames may leave or reach a NIC. Pure. The
+//! caller supplies the time.
 //!
-//! | | begins with the outside | with others | others begin with it | the outside does |
+//! | level | connects to outside | connects to peers | peers connect | outside connects |
 //! |---|---|---|---|---|
 //! | closed | | | | |
 //! | outbound | yes | | | |
@@ -8,11 +9,11 @@
 //! | published | yes | yes | at published ports | at published ports |
 //! | open | yes | yes | yes | yes |
 //!
-//! What a connection's first packet is may not be taken for an answer; by UDP an answer is what
-//! comes from where the guest spoke to in the last minute. The gateway's names are for all levels
-//! but closed.
+//! Replies always pass. A packet that opens a connection never counts as a reply. For UDP, a reply
+//! is a packet from an endpoint that the guest sent to in the last minute. The gateway's DNS is
+//! available at every level except closed.
 //!
-//! Promises: answers always pass. Does not: keep connections; it tells them by their packets.
+//! There is no connection tracking. Packets are classified by their headers.
 
 #[cfg(test)]
 mod rows;
@@ -37,14 +38,14 @@ const DNS_PORT: u16 = 53;
 /// The ports of a DHCP server and of its client.
 const DHCP_ANSWER: (Protocol, u16, u16) = (Protocol::Udp, 67, 68);
 
-/// What guests spoke with by UDP.
+/// The filter's state: the UDP peers that guests have sent to.
 #[derive(Default)]
 pub struct Sieve {
     spoken: BTreeMap<(NetworkId, Ipv4Addr), BTreeMap<Talk, Duration>>,
     swept: Duration,
 }
 
-/// The other's address and port, and the guest's port as the other sees it.
+/// The peer's address and port, and the guest's port as the peer sees it.
 type Talk = (IpAddr, u16, u16);
 
 impl Sieve {

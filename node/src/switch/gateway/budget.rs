@@ -1,8 +1,10 @@
-//! What the conversations of one machine may cost this process, so that others have theirs.
+//! Per-VM resource budgets for gateway flows, so that one VM cannot starve the others.
 //!
-//! Promises: buffers that are full at all ends, and packets that nobody looks at, take so much
-//! memory of one machine and no more; the host keeps open files for its listeners. Does not: refuse
-//! for as long as there is memory: connections get smaller buffers instead, and are slower.
+//! Guarantees:
+//! - The buffers and queued packets of one VM use bounded memory.
+//! - File descriptors stay available for the host's listeners.
+//!
+//! A flow is not refused while memory remains. It gets smaller buffers and runs slower instead.
 
 use super::packets::Kind;
 use berth_model::NetworkId;
@@ -28,6 +30,7 @@ pub struct Budget {
     files_each: usize,
 }
 
+/// The account that a flow is charged to.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Payer {
     /// A machine here, by the word of its cable.
@@ -44,10 +47,10 @@ pub struct Account {
     files_of_all: Arc<Semaphore>,
 }
 
-/// Given back when it is dropped.
+/// A part of a budget, returned on drop.
 pub type Share = OwnedSemaphorePermit;
 
-/// What one conversation has.
+/// The resources granted to one flow.
 pub struct Room {
     /// Bytes that the guest said and the far end has not taken yet.
     pub from_guest: usize,

@@ -1,7 +1,7 @@
-//! Pings: those to the gateway are answered, those to the outside go on by a socket of the host.
+//! ICMP echo. The gateway answers pings to itself and relays other pings through a host socket.
 //!
-//! Does not: need privileges. Where `net.ipv4.ping_group_range` lets nobody ping, pings to the
-//! outside are lost.
+//! No privileges are needed. Pings to the outside are dropped if `net.ipv4.ping_group_range` does
+//! not allow them.
 
 use super::flows::Conversation;
 use super::packets::{self, Flow};

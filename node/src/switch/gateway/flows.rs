@@ -1,8 +1,11 @@
-//! Which conversations of guests go on, and who has them.
+//! The table of open guest flows and their handlers.
 //!
-//! Promises: a packet reaches the one who has its conversation or nobody; no machine holds more
-//! than its share; what a guest that is gone had open ends; whose guest is on another host than
-//! before is told, so that it can be said there.
+//! Guarantees:
+//! - A packet reaches the handler of its flow or is dropped.
+//! - No VM exceeds its budget.
+//! - The flows of a removed guest are closed.
+//! - When a guest migrates, its flows are returned to the caller, which announces them to the new
+//!   host.
 
 use super::budget::{Account, Budget, Payer, Room, Share};
 use super::fragments;
@@ -23,9 +26,9 @@ const PAIRS_MAX: usize = 1024;
 /// Packets of a conversation that nobody has looked at yet: a window of TCP and some more.
 const WAITING_MAX: usize = 256;
 
-/// A guest's address, and what it speaks.
+/// A guest's address and protocol.
 type Holder = (Kind, NetworkId, Ipv4Addr);
-/// The guest's, and the other.
+/// The guest's endpoint and the remote endpoint.
 type Ends = (SocketAddr, SocketAddr);
 
 pub struct Flows {
@@ -34,24 +37,27 @@ pub struct Flows {
     open: Mutex<BTreeMap<Holder, Guest>>,
 }
 
+/// The flows of one guest.
 struct Guest {
     /// Its host, if that is another.
     at: Option<SwitchAddress>,
     flows: BTreeMap<Ends, Open>,
 }
 
+/// The table entry of an open flow.
 struct Open {
     packets: mpsc::Sender<Waiting>,
     account: Arc<Account>,
     used: Instant,
 }
 
+/// A packet queued for its flow's handler.
 struct Waiting {
     packet: Vec<u8>,
     _share: Share,
 }
 
-/// The gateway's end of a flow. It is over when this is dropped.
+/// The gateway's end of a flow. Dropping it closes the flow.
 pub struct Conversation {
     pub flow: Flow,
     pub room: Room,

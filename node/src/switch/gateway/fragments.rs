@@ -1,8 +1,10 @@
-//! Datagrams that are longer than a frame: put together where they come from guests, and cut where
-//! they go to them.
+//! IPv4 fragmentation: reassembles datagrams from guests and fragments datagrams to them.
 //!
-//! Promises: a guest has parts of at most one of full length here; those that overlap never become
-//! a packet. Does not: know of IPv6, where such datagrams are lost, and counted.
+//! Guarantees:
+//! - The pending fragments of one guest are limited to the size of one maximum-length datagram.
+//! - Overlapping fragments never form a packet.
+//!
+//! IPv6 fragments are dropped and counted.
 
 use super::packets::PACKET_MAX;
 use crate::switch::fabric::{Fabric, Lost};
@@ -26,7 +28,7 @@ const PART_OF_IPV6: u8 = 44;
 #[derive(Default)]
 pub struct Fragments(Mutex<BTreeMap<(NetworkId, Ipv4Addr), Vec<Parts>>>);
 
-/// What is there of one packet.
+/// The fragments of one packet received so far.
 struct Parts {
     of: (Ipv4Addr, IpProtocol, u16),
     since: Instant,

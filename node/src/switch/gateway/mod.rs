@@ -1,15 +1,17 @@
-//! The gateway of every network on this host: what guests say to the outside, and what the outside
-//! says to them.
+//! The gateway of every network on this host. It proxies traffic between guests and the outside.
 //!
 //! ```text
-//!  a guest's packet ─► somebody has its flow?       ─► tcp, udp, echo, published
-//!                 └─► another host's gateway waits? ─► passages ─► that host
-//!                 └─► it begins something           ─► rules: names, a published port, the outside, or no
+//!  guest packet ─► known flow?                ─► tcp, udp, echo, published
+//!             └─► flow of another gateway?    ─► return path ─► that host
+//!             └─► new flow                    ─► rules: DNS, published port, outside, or refuse
 //! ```
-//! Promises: needs no privileges, and no other host; a guest that does not drain what it asked for
-//! holds up only that, and costs no more than its share; what a guest has open goes on where it
-//! moves to another host. Does not: translate addresses of packets; it ends conversations and goes
-//! on with sockets of its own.
+//!
+//! Guarantees:
+//! - The gateway needs no privileges and no other host.
+//! - A guest that does not read stalls only that flow, and uses no more than its budget.
+//! - A guest's open connections survive its migration to another host.
+//!
+//! There is no packet-level NAT. The gateway terminates each connection and opens its own socket.
 
 mod budget;
 mod echo;
@@ -62,7 +64,7 @@ pub struct Gateway {
     loopback: bool,
 }
 
-/// What it goes by.
+/// The state that the gateway's decisions are based on.
 struct Known {
     rules: Rules,
     /// Since when the cables of machines are here. One may have been on another host before.
@@ -77,14 +79,14 @@ pub enum Origin {
     Host,
 }
 
-/// Who is at the other end of what a guest began.
+/// The remote end of a flow that a guest opened.
 enum Far {
     Outside,
     Published(PortTarget),
     Names(Questions),
 }
 
-/// What one container VM asks about names.
+/// The DNS queries of one container VM.
 struct Questions {
     names: Arc<Names>,
     wires: Arc<Wires>,

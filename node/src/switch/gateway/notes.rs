@@ -1,12 +1,14 @@
-//! Notes between gateways of hosts, in frames of a type of their own that no guest is given: whose
-//! flows are whose, where a guest is on another host than before.
+//! Flow notices between gateways. After a guest migrates, they tell the new host which flows the
+//! old gateway still handles. Notices use a private frame type that guests never receive.
 //!
 //! ```text
-//!  host 1: has a guest's connections ── the guest is on host 2 now ──► note: these are mine
-//!  host 2: what the guest says to them goes to host 1                    ◄──┘
+//!  host 1: holds the guest's connections ── guest migrates ──► notice: flows of host 1
+//!  host 2: forwards the guest's packets of those flows to host 1 ◄──┘
 //! ```
-//! Without one the guest's first word there would begin something new, in another host's name. Does
-//! not: repeat what is lost. Then a gateway that asks its silent guest says the same, if later.
+//!
+//! Without a notice, the guest's first packet would open a new flow from a different host address.
+//! A lost notice is not resent. The gateway's next keep-alive probe to the guest has the same
+//! effect, only later.
 
 use super::Gateway;
 use super::packets::{Flow, Kind};
@@ -21,7 +23,7 @@ pub const NOTE: u16 = 0x88b5;
 /// One has at most 41 bytes.
 const FLOWS_MAX: usize = 32;
 
-/// A flow, without its network: the kind, the guest's end, the other.
+/// A flow without its network: the protocol, the guest's endpoint and the remote endpoint.
 type Told = (Kind, SocketAddr, SocketAddr);
 
 impl Gateway {

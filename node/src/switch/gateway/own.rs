@@ -1,8 +1,8 @@
-//! Which addresses this host has.
+//! Checks whether an address belongs to this host. Each check queries the kernel, in the calling
+//! thread's network namespace.
 //!
-//! Promises: the kernel is asked each time, in the network namespace of the calling thread. Does
-//! not: take an address for the host's own because a socket can be bound to it. All can be where
-//! `net.ipv4.ip_nonlocal_bind` is set, as beside keepalived and haproxy.
+//! A successful `bind` is not taken as proof. Any address can be bound when
+//! `net.ipv4.ip_nonlocal_bind` is set, as is common with keepalived and haproxy.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};

@@ -1,7 +1,6 @@
-//! Packets of guests: who speaks to whom, and datagrams for them.
+//! Parses guest packets into flows, and builds datagrams for guests.
 //!
-//! Promises: what is read here has ends that a socket can have. Does not: put parts together, see
-//! [`super::fragments`].
+//! Every parsed endpoint is valid for a socket. [`super::fragments`] handles reassembly.
 
 use berth_model::NetworkId;
 use serde::{Deserialize, Serialize};
@@ -15,6 +14,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 /// Whatever the length of a packet says, it is at most this.
 pub const PACKET_MAX: usize = 0xffff;
 
+/// The protocol of a flow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Kind {
     Tcp,
@@ -35,7 +35,7 @@ pub struct Flow {
     pub remote: SocketAddr,
 }
 
-/// What a packet carries, and from whom to whom.
+/// A parsed packet: its endpoints and payload.
 struct Opened<'a> {
     from: IpAddr,
     to: IpAddr,

@@ -1,10 +1,11 @@
-//! Answers to gateways of other hosts.
+//! Return paths to the gateways of other hosts.
 //!
-//! A published port is served by every host. One that has nothing of the network speaks to the
-//! guest in a client's name, and the guest answers to the gateway of its own host: here it is known
-//! whom the answer is for.
-//! Promises: a conversation is known for as long as either end says something each minute, and
-//! gateways see to that.
+//! Every host serves every published port. A host with no NIC on the network connects to the guest
+//! using the client's address, and the guest replies to its own host's gateway. This table tells
+//! that gateway where to forward the reply.
+//!
+//! An entry lasts while either end sends a packet at least once a minute, which the gateways
+//! ensure.
 
 use super::packets::Flow;
 use berth_model::network::SwitchAddress;
@@ -18,9 +19,11 @@ const SILENCE: Duration = Duration::from_secs(60);
 /// Below that many nothing is looked through for those that are to be forgotten.
 const FEW: usize = 1024;
 
+/// The table of return paths.
 #[derive(Default)]
 pub struct Passages(Mutex<Known>);
 
+/// The return path of one flow.
 #[derive(Default)]
 struct Known {
     hosts: BTreeMap<Flow, (SwitchAddress, Instant)>,

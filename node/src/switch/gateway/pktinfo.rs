@@ -1,21 +1,19 @@
-//! UDP at all addresses of a host: which one a client asked, and answers from there. A client takes
-//! no other's.
-//!
-//! Does not: wait.
+//! Non-blocking UDP on a wildcard address. Records the local address that a client sent to and
+//! replies from it, because clients ignore replies from any other address.
 
 use std::io;
 use std::mem::{MaybeUninit, zeroed};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV4, SocketAddrV6};
 use std::os::fd::{AsFd, AsRawFd as _};
 
-/// A datagram's client, and the address that it asked.
+/// A datagram's client and the local address that it was sent to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Asked {
     pub client: SocketAddr,
     pub address: IpAddr,
 }
 
-/// Room for one control message with addresses, as they must lie.
+/// An aligned buffer for one control message with addresses.
 #[repr(C, align(8))]
 struct Control([u8; 64]);
 

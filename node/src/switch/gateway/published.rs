@@ -1,11 +1,15 @@
-//! Published ports: each host of a cluster listens on all of them, and speaks to the guest wherever
-//! it runs; or each on those alone that lead to its own guests.
+//! Published ports. Either every host of a cluster listens on all of them and connects to the guest
+//! wherever it runs, or each host listens only for its own guests.
 //!
-//! Promises: the guest sees the client's own address, where an answer to it would come back here; a
-//! client is answered from the address that it asked; a port of all addresses is one of IPv6 too,
-//! whose clients come in the gateway's name; a port that cannot be had is asked for each second. So
-//! where hosts share a machine one serves it, and another once that one ends. Never asked for are
-//! ports that the host needs itself: whoever listens there would not get them back after a restart.
+//! Guarantees:
+//! - The guest sees the client's real address if replies to that address return through this
+//!   gateway.
+//! - Replies come from the address that the client connected to.
+//! - A wildcard port also listens on IPv6. IPv6 clients appear with the gateway's address.
+//! - A port that cannot be bound is retried every second. If several hosts share a machine, one
+//!   serves the port and another takes over when it stops.
+//! - Ports that the host itself needs are never bound, because their service could not get them
+//!   back after a restart.
 
 use super::flows::{Conversation, Flows};
 use super::packets::{self, Flow, Kind, PACKET_MAX};
@@ -113,6 +117,7 @@ pub fn speak(
     })
 }
 
+/// The listener of one published port.
 struct Listener {
     address: SocketAddr,
     protocol: Protocol,

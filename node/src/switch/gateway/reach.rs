@@ -1,8 +1,7 @@
-//! What addresses are to guests: whether one is outside, or something that they must not reach.
-//! Pure.
+//! Classifies addresses as outside or forbidden for guests. Pure. The caller supplies the host's
+//! own addresses.
 //!
-//! Promises: all that this process does on behalf of a guest is asked here first, also where it
-//! asks name servers. Does not: look at the machine; who asks says which addresses are its own.
+//! Every connection that the switch makes for a guest is checked here first, including DNS queries.
 
 use crate::switch::state::NetworkState;
 use std::collections::BTreeSet;
@@ -25,6 +24,7 @@ const METADATA6: [Ipv6Addr; 4] = [
 /// `64:ff9b::/96`: a translator on the way makes IPv4 of it.
 const TRANSLATED: [u8; 12] = [0, 0x64, 0xff, 0x9b, 0, 0, 0, 0, 0, 0, 0, 0];
 
+/// The class of an address, from a guest's point of view.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Place {
     /// A host that serves the published ports of this cluster, and nothing else for guests.
@@ -35,6 +35,7 @@ pub enum Place {
     Outside,
 }
 
+/// The policy for the addresses that guests may reach.
 pub struct Reach {
     /// Of the cluster.
     hosts: BTreeSet<IpAddr>,

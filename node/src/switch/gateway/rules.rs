@@ -1,8 +1,11 @@
-//! Where guests may go through the gateway.
+//! Decides where guests may connect through the gateway. The caller supplies the host's own
+//! addresses.
 //!
-//! Promises: no guest reaches the host, its peers, schedulers, or what the operator closed, but by
-//! published ports; out of an internal network, or where its trust level says so, nothing is
-//! reached at all. Does not: look at the machine; who asks says which addresses are its own.
+//! Guarantees:
+//! - Guests cannot reach the host, other hosts, schedulers or addresses that the operator has
+//!   closed, except through published ports.
+//! - A guest on an internal network, or with a trust level that forbids it, reaches nothing
+//!   outside.
 
 use super::packets::{Flow, Kind};
 use super::reach::{Place, Reach};
@@ -15,12 +18,13 @@ use std::sync::Arc;
 
 const DNS_PORT: u16 = 53;
 
+/// The inputs of the gateway's access decisions.
 pub struct Rules {
     state: Arc<NetworkState>,
     reach: Reach,
 }
 
-/// What becomes of a conversation that a guest begins.
+/// The decision on a flow that a guest opens.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Answer {
     /// The gateway resolves names.

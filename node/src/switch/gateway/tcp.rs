@@ -1,12 +1,15 @@
-//! TCP with guests, ended here and carried on by somebody else: a socket of the host, or another
-//! guest.
+//! Terminates guest TCP connections and relays them to a host socket or another guest.
 //!
 //! ```text
-//! guest ── packets ─► Stack: one interface, one socket ── bytes ─► far end
+//! guest ── packets ─► Stack: one interface, one socket ── bytes ─► remote end
 //! ```
-//! Promises: a guest's call is answered once the far end has answered; both directions end on their
-//! own; who reads slowly holds up whoever writes; a reset at one end is one at the other; one whose
-//! far end is gone without a word ends within minutes.
+//!
+//! Guarantees:
+//! - A guest's SYN is answered only after the remote end has accepted.
+//! - Each direction closes independently.
+//! - A slow reader applies backpressure to the writer.
+//! - A reset at one end resets the other.
+//! - A connection to a dead remote end closes within minutes.
 
 use super::budget::Room;
 use super::flows::Conversation;
@@ -353,7 +356,7 @@ fn interface(wire: &mut Wire, flow: &Flow) -> Interface {
     interface
 }
 
-/// Leads to one guest.
+/// The virtual network device that leads to one guest.
 struct Wire {
     wires: Arc<Wires>,
     network: NetworkId,
@@ -361,8 +364,10 @@ struct Wire {
     heard: VecDeque<Vec<u8>>,
 }
 
+/// The receive token of that device.
 struct Heard(Vec<u8>);
 
+/// The transmit token of that device.
 struct Saying<'a>(&'a Wire);
 
 impl Wire {

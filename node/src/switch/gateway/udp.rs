@@ -1,6 +1,8 @@
-//! UDP with guests: each pair of ends has a socket of the host, or another guest at its far end.
+//! Relays guest UDP flows to a host socket or another guest.
 //!
-//! Promises: only whom the guest spoke to can answer; a pair that is silent for a minute is closed.
+//! Guarantees:
+//! - Only the endpoint that the guest sent to can reply.
+//! - A flow closes after one idle minute.
 
 use super::flows::Conversation;
 use super::packets::{self, Flow, PACKET_MAX};

@@ -1,5 +1,5 @@
-//! How much NICs of machines with taps may send and get where no rule of the kernel sees it: frames
-//! with tags, and those that go past the bridge. What is too much is dropped, as the kernel does.
+//! Rate limits for the tap traffic that no kernel rule sees: tagged frames and frames that bypass
+//! the bridge. Excess frames are dropped, as in the kernel.
 
 use crate::switch::fabric::rate::Bucket;
 use std::collections::BTreeMap;
@@ -7,7 +7,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// As the guest sees it.
+/// The direction of traffic, from the guest's point of view.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Toward {
     Others,

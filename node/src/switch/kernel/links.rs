@@ -1,9 +1,13 @@
-//! Bridges, their ports and their neighbours in the kernel, made what the plan says, whatever is
-//! there: also what a switch left that was killed.
+//! Reconciles the kernel's bridges, ports and neighbour entries with the plan, including any left
+//! by a killed switch.
 //!
-//! Promises: only interfaces with names of ours are touched, and those that somebody names; what is
-//! right already stays untouched; a bridge that fails holds up no other. Does not: run `ip`; make
-//! taps, which live as long as whoever has them open.
+//! Guarantees:
+//! - Only interfaces with berth's names, or named by the caller, are modified.
+//! - Correct settings are left untouched.
+//! - A failure on one bridge does not affect the others.
+//!
+//! The `ip` program is not used. Taps are created elsewhere and exist while a process has them
+//! open.
 
 use super::plan::{Behind, Bridge, Plan, Port, far_name};
 use super::seen::{self, Link, Seen};
@@ -34,7 +38,7 @@ pub struct Links {
     _answering: Task,
 }
 
-/// What the kernel did not do.
+/// A failed operation on a network interface.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot {what} interface {interface}")]
 pub struct LinkTrouble {

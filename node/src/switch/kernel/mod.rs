@@ -1,20 +1,25 @@
-//! The driver that lets the kernel carry frames between guests; all else stays the switch's.
+//! The kernel driver: the kernel forwards frames between guests, and the switch handles everything
+//! else.
 //!
 //! ```text
-//!  machine A ─ tap b0… ┐                      ┌ vxlan bx7 ══ other hosts that have one
-//!  machine B ─ tap b0… ┼─ bridge bn7 (net 7) ─┤
-//!                      └──────────────────────┴ trunk tap bg7 ─► Wires: gateway, names, tunnel
+//!  VM A ─ tap b0… ┐                      ┌ vxlan bx7 ══ other hosts with this driver
+//!  VM B ─ tap b0… ┼─ bridge bn7 (net 7) ─┤
+//!                 └──────────────────────┴ trunk tap bg7 ─► datapath: gateway, DNS, tunnel
 //! ```
-//! | file | holds |
-//! |---|---|
-//! | `plan` | what the kernel is to have; pure |
-//! | `links`, `seen` | bridges, ports, neighbours; what there is of them |
-//! | `filter` | who may send what to whom |
-//! | `tap`, `packet_socket` | frames out of and into interfaces |
-//! | `limits` | rates, where `filter` does not see frames |
 //!
-//! Promises: frames between machines whose first NICs share a network pass also while no process of
-//! ours runs; a port is guarded before it is one. Does not: know gateways, names or ports.
+//! | module | purpose |
+//! |---|---|
+//! | `plan` | the desired kernel state; pure |
+//! | `links`, `seen` | configure and read bridges, ports and neighbours |
+//! | `filter` | nftables rules |
+//! | `tap`, `packet_socket` | frame I/O on interfaces |
+//! | `limits` | rate limits for frames that `filter` does not see |
+//!
+//! Guarantees:
+//! - VMs whose first NICs share a network can communicate while no berth process is running.
+//! - Filter rules are in place before a tap joins a bridge.
+//!
+//! The driver knows nothing of gateways, DNS or published ports.
 
 pub mod filter;
 mod limits;
@@ -49,6 +54,7 @@ const FRAME_MAX: usize = 4096;
 /// Whether rules for packets also see frames that pass a bridge.
 const BRIDGES_ARE_FILTERED: &str = "/proc/sys/net/bridge/bridge-nf-call-iptables";
 
+/// The driver that configures kernel forwarding.
 pub struct Kernel {
     /// For the tasks that read trunks.
     own: Weak<Kernel>,
@@ -70,7 +76,7 @@ pub struct Kernel {
     _working: Task,
 }
 
-/// What was told last.
+/// The most recently requested state.
 #[derive(Default)]
 struct Wanted {
     fabric: Option<Arc<Fabric>>,
@@ -81,6 +87,7 @@ struct Wanted {
     is_done: bool,
 }
 
+/// The state of the nftables filter.
 #[derive(Default)]
 struct Guarding {
     /// `None` as long as there was nobody to guard.
@@ -88,7 +95,7 @@ struct Guarding {
     holds: Guards,
 }
 
-/// A trunk that is read.
+/// A trunk that is being read.
 struct Line {
     trunk: Arc<Trunk>,
     reading: Task,

@@ -1,5 +1,5 @@
-//! Frames to one interface, past the bridge that it is a port of: those with tags, which no bridge
-//! may forward, and those to all.
+//! Sends frames directly to one interface, bypassing its bridge. It is used for tagged frames,
+//! which no bridge may forward, and for broadcasts.
 
 use rustix::net::{AddressFamily, SocketFlags, SocketType, netdevice, socket_with};
 use std::io;

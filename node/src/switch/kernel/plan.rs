@@ -1,13 +1,14 @@
-//! What the kernel is to have of networks, from the switch's state. Pure.
+//! Computes the desired kernel network state from the switch's state. Pure.
 //!
 //! ```text
-//!  network of ours              network of the building
+//!  berth network                external network
 //!  b0… ┐     ┌ bx7 vxlan        b0… ┐     ┌ bp9 ═ bq9 ─ the host's bridge
 //!  b0… ┼ bn7 ┤                  b0… ┼ bn9 ┤
-//!      └─────┴ bg7 trunk            └─────┴ bg9 trunk, if one of them has further NICs
+//!      └─────┴ bg7 trunk            └─────┴ bg9 trunk, if a VM has more NICs
 //! ```
-//! A machine's tap is a port of the bridge of its first NIC's network, or of the next one's if it
-//! has left that. Frames of its further NICs have tags, and nobody but the trunk takes them.
+//!
+//! A VM's tap joins the bridge of its first NIC's network, or of the next NIC's network if the VM
+//! has left the first. Frames of its other NICs are tagged, and only the trunk receives them.
 
 use super::filter::{Guard, Guards};
 use crate::hypervisor::qemu::cable::tap_name;
@@ -18,6 +19,7 @@ use berth_model::{NetworkId, Rates, Trust};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};
 
+/// The desired kernel network state.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Plan {
     /// By their names.
@@ -69,7 +71,7 @@ pub enum Behind {
     Vxlan(SocketAddrV4),
 }
 
-/// Where a machine's tap is.
+/// The bridge that a VM's tap is attached to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Home {
     pub tap: String,
@@ -78,7 +80,7 @@ pub struct Home {
     pub first: First,
 }
 
-/// The network of a machine's first NIC.
+/// The network of a VM's first NIC.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum First {
     Ours,

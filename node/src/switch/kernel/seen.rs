@@ -1,6 +1,5 @@
-//! Interfaces, forwarding databases and neighbours, as the kernel has them now.
-//!
-//! Does not: change anything, see [`super::links`].
+//! Reads the kernel's current interfaces, forwarding databases and neighbour entries.
+//! [`super::links`] changes them.
 
 use futures_util::TryStreamExt as _;
 use rtnetlink::packet_route::AddressFamily;
@@ -16,6 +15,7 @@ use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::pin::pin;
 
+/// A snapshot of the kernel's network state.
 #[derive(Debug, Default)]
 pub struct Seen {
     /// By their names.
@@ -28,6 +28,7 @@ pub struct Seen {
     pub neighbours: BTreeMap<(u32, Ipv4Addr), [u8; 6]>,
 }
 
+/// One interface in the snapshot.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Link {
     pub index: u32,

@@ -1,7 +1,5 @@
-//! Taps: interfaces whose other end is a file.
-//!
-//! Promises: a tap goes with the last process that has it open, so nobody has to remove it. Does
-//! not: bring it up, or connect it; see [`super::links`].
+//! Tap devices. A tap disappears when the last process closes it, so it needs no clean-up.
+//! [`super::links`] brings it up and connects it.
 
 use crate::readiness::register;
 use rustix::ioctl::{Opcode, Updater, ioctl, opcode};

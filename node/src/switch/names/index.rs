@@ -1,8 +1,7 @@
-//! Who has which name on which network, made once for each state: a question costs the same,
-//! however many neighbours there are.
+//! An index of the names on each network, so that the cost of a query does not depend on the number
+//! of neighbours.
 //!
-//! Promises: it is of the state that it was made of. Does not: look through networks that nobody
-//! asks about.
+//! An index belongs to one network state. A network is indexed on its first query.
 
 use crate::switch::NetworkState;
 use crate::switch::gateway::Reach;
@@ -17,7 +16,7 @@ pub struct Index {
     reach: OnceLock<Reach>,
 }
 
-/// Of one network.
+/// The index of one network.
 #[derive(Default)]
 struct Members {
     named: BTreeMap<String, Vec<Ipv4Addr>>,

@@ -1,4 +1,4 @@
-//! Answers of the outside, kept for as long as their servers allow.
+//! A cache of forwarded DNS responses that honours their TTLs.
 
 use hickory_proto::op::{Message, ResponseCode};
 use hickory_proto::rr::{RData, Record};
@@ -11,18 +11,20 @@ const ANSWERS_MAX: usize = 10_000;
 /// Longer questions and answers are rare, and not worth their room.
 const BYTES_MAX: usize = 4096;
 
-/// All that is asked, but for the number of the message, and whom.
+/// The cache key: the query without its message id, and the servers it goes to.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Question {
     servers: Vec<IpAddr>,
     query: Vec<u8>,
 }
 
+/// The DNS response cache.
 #[derive(Default)]
 pub struct KeptAnswers {
     answers: BTreeMap<Question, Kept>,
 }
 
+/// One cached response.
 struct Kept {
     message: Message,
     since: Instant,

@@ -1,5 +1,5 @@
-//! What a container VM may know of its neighbours by name, out of the directory. Pure but for what
-//! addresses the host has.
+//! The neighbour names that a container VM may resolve, taken from the directory. Pure, except for
+//! reading the host's addresses.
 
 use super::index::Index;
 use crate::switch::gateway::{Place, is_own};
@@ -8,7 +8,7 @@ use berth_model::network::{Linked, NameServers, Subnet6};
 use berth_model::{Network, Nic};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-/// The directory as the container behind `cable` sees it.
+/// The directory as seen by the container behind `cable`.
 #[derive(Clone, Copy)]
 pub struct Known<'a> {
     pub index: &'a Index,

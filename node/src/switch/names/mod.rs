@@ -1,12 +1,16 @@
-//! Names: answers what container VMs ask the gateway of their network about names.
+//! The DNS server that container VMs reach at their network's gateway.
 //!
 //! ```text
-//!  a message ──► a name or address of a neighbour? ──► from the directory, for 5 s
-//!            └─► of the outside? ──► the container's name servers, or the host's
+//!  query ──► a neighbour's name or address? ──► answer from the directory, TTL 5 s
+//!        └─► any other name? ──► the container's name servers, or the host's
 //! ```
-//! Promises: names of neighbours need nobody outside of this process; a container learns nothing of networks
-//! that it is not on; one that reaches nothing outside asks nobody there either. Does not: pass on transfers
-//! of zones.
+//!
+//! Guarantees:
+//! - Neighbour names resolve without any other process.
+//! - A container learns nothing about networks that it is not attached to.
+//! - Queries from a container without outside access are not forwarded.
+//!
+//! Zone transfers are not forwarded.
 
 mod index;
 mod kept;
@@ -32,6 +36,7 @@ const TTL: u32 = 5;
 /// Of an answer by UDP, whatever the guest would take: it must fit one frame.
 const DATAGRAM_MAX: u16 = 1232;
 
+/// The switch's DNS server.
 pub struct Names {
     outside: Outside,
     /// Of the state that was last asked about.

@@ -1,6 +1,7 @@
-//! Passes questions about the outside on, as they are, to name servers that the host reaches.
+//! Forwards queries for outside names, unchanged, to name servers that the host can reach.
 //!
-//! Each question has a socket and a number of its own, so that nobody answers it who did not see it.
+//! Each query uses its own socket and message id, so an off-path attacker cannot forge the
+//! response.
 
 use super::kept::{KeptAnswers, Question};
 use hickory_proto::op::{Header, MessageType, Query, ResponseCode};
@@ -23,6 +24,7 @@ const PENDING_ALL: usize = 512;
 /// As the resolver of libc.
 const SERVERS_MAX: usize = 3;
 
+/// The DNS forwarder.
 pub struct Outside {
     resolv_conf: PathBuf,
     port: u16,
@@ -159,7 +161,7 @@ fn name_servers(text: &str) -> Vec<IpAddr> {
     if servers.is_empty() { vec![Ipv4Addr::LOCALHOST.into()] } else { servers }
 }
 
-/// A question under way, from the first server to the last.
+/// A query in progress, across all servers tried.
 struct Turn<'a> {
     pending: &'a Mutex<BTreeMap<String, usize>>,
     cable: String,

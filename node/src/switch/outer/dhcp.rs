@@ -1,12 +1,13 @@
-//! Asks the DHCP servers of a network for a container VM's address, before its guest is there.
+//! A DHCP client that obtains a container VM's address before its guest starts.
 //!
 //! ```text
-//!  Discover ──► Offer ──► Request ──► Ack: the address is lent
+//!  Discover ──► Offer ──► Request ──► Ack: address leased
 //!     ▲                     └───────► Nak ──┐
 //!     └─────────────────────────────────────┘
 //! ```
-//! Promises: hears only what is said to this exchange. Does not: know time or sockets; nor renew an
-//! address, for guests do that themselves.
+//!
+//! Only replies to this exchange are accepted. The caller handles time and sockets. Guests renew
+//! their own leases.
 
 use crate::switch::fabric::{framed, packet};
 use berth_model::guest::GuestLease;
@@ -24,7 +25,7 @@ const MESSAGE_MIN: usize = 300;
 /// What servers are to tell: the mask, for some tell nothing without it, and for how long.
 const ASKED: [u8; 2] = [1, 51];
 
-/// One try to get an address.
+/// One attempt to obtain a lease.
 pub struct Exchange {
     mac: [u8; 6],
     /// Tells its answers from those to others.
@@ -39,6 +40,7 @@ struct Offer {
     address: Ipv4Addr,
 }
 
+/// The effect of a server's reply on an exchange.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Heard {
     /// There is another question now.

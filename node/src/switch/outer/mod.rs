@@ -1,12 +1,14 @@
-//! Container networks: those of the building, as this switch reaches them.
+//! Connects the switch to external networks, which container networks are built on.
 //!
 //! ```text
-//! Wires ──► Uplinks::send ──► a tap each ── the building's bridge
-//!       ◄── take_from_uplink ◄──┘
+//! datapath ──► Uplinks::send ──► one tap per network ── the external network's bridge
+//!          ◄── take_from_uplink ◄──┘
 //! ```
-//! Promises: a network that cannot be reached now is tried again, and holds up no other. Does not:
-//! make networks there, nor answer for them; nor see what goes from one port of that bridge to
-//! another, but for frames to all.
+//!
+//! An unreachable network is retried and does not block the others.
+//!
+//! The switch neither creates external networks nor provides services on them. It does not see
+//! traffic between other ports of the bridge, except broadcasts.
 
 mod dhcp;
 

@@ -1,4 +1,4 @@
-//! The private key of a switch: made once, on its host, and never sent anywhere.
+//! The private key of a switch. It is generated once and never leaves its host.
 
 use crate::datastore::sync_directory;
 use boringtun::x25519::StaticSecret;

@@ -1,14 +1,22 @@
-//! The tunnel: carries frames between the switches of hosts, encrypted, over one UDP socket.
+//! The tunnel: carries encrypted frames between the switches of different hosts over one UDP
+//! socket.
 //!
 //! ```text
-//!  send ──► 20 bytes with the network ‖ frame ──► session with that switch ──► UDP
-//!  receive ◄── frame ◄── session, found by the number that the message carries ◄── UDP
+//!  send ──► 20-byte header with the network ‖ frame ──► session with that switch ──► UDP
+//!  receive ◄── frame ◄── session, found by the index in the message ◄── UDP
 //! ```
-//! The protocol is WireGuard's, and a library does it: handshakes, new keys every two minutes, replays, floods.
-//! Promises: nobody is heard or spoken to but those of the last [`Tunnel::know`], and with whom there
-//! is nothing to say there is no session; a switch that started again is reached within a round trip,
-//! for it greets whoever speaks to it in a session that it lost. Does not: keep order, or repeat what
-//! was lost. A host whose clock went back is heard again once others greet it.
+//!
+//! The protocol is WireGuard. A library handles handshakes, rekeying every two minutes, and replay
+//! and flood protection.
+//!
+//! Guarantees:
+//! - Only the peers from the last [`Tunnel::know`] can send or receive.
+//! - A session exists only with peers that have traffic.
+//! - A restarted switch is reachable within one round trip, because it starts a handshake with any
+//!   peer that uses a lost session.
+//!
+//! Frames may be reordered or lost. A host whose clock went backwards is accepted again once its
+//! peers start a handshake.
 
 mod key;
 mod peers;

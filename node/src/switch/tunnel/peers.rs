@@ -1,5 +1,5 @@
-//! The sessions with other switches, found by key for what goes out, and by number for what comes
-//! in. One is made once there is something to say: a host may know thousands, and speak with few.
+//! Sessions with other switches, looked up by key for sending and by index for receiving. They are
+//! created on demand, because a host may know thousands of peers and talk to few.
 
 use berth_model::SwitchAddress;
 use boringtun::noise::Tunn;

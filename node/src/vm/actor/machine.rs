@@ -1,4 +1,4 @@
-//! What the actor does with its machine and the agent in it.
+//! The actor's operations on its VM and the guest agent.
 
 use super::VmActor;
 use super::volumes::cut_power;

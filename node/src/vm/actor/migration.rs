@@ -1,4 +1,5 @@
-//! What the actor does for a migration: lends its machine to it, and takes the run back, up, or leave of it.
+//! The actor's part in a migration: hands its VM to the migration, then resumes, takes over or
+//! releases the run.
 
 use super::VmActor;
 use crate::hypervisor::{Hypervisor, LaunchPlan, RunningVm};
@@ -19,7 +20,7 @@ use std::time::Duration;
 /// Between attempts to find a machine, and to have one go on.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// What has to be decided before a run that this node did not start counts as its own.
+/// A migration to resolve before the actor owns a run that this node process did not start.
 pub enum Unsettled {
     /// It is to come; with where its image's base disk would be on each datastore.
     Ordered(Migration, BTreeMap<DatastoreId, PathBuf>),

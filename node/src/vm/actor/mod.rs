@@ -1,8 +1,8 @@
-//! The actor of one run: takes events, steps the lifecycle, carries out what it says.
+//! The actor of one run: receives events, steps the lifecycle and executes its actions.
 //!
-//! It decides nothing. Each action is a function that starts something; each thing that was started ends in
-//! an event. The actor's own mailbox is not used: wishes come through a watch, news through a bounded
-//! channel, everything else through futures that the actor itself spawned.
+//! The actor makes no decisions. Each action starts an operation, and each operation ends in an
+//! event. The actor's own mailbox is unused. Orders arrive through a watch channel, guest events
+//! through a bounded channel, and everything else through futures that the actor spawned.
 
 mod machine;
 mod migration;
@@ -193,7 +193,7 @@ struct VmActor {
     let_go: bool,
 }
 
-/// When parts of a start and of an end began.
+/// The start times of the phases of a start or stop.
 #[derive(Default)]
 struct Marks {
     begun: Option<Instant>,

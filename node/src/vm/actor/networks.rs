@@ -1,5 +1,5 @@
-//! What the actor does with its run's networks: the switch is told first, then servers of the
-//! building are asked for addresses, then the guest is told, for it uses an address at once.
+//! The actor's network operations. It configures the switch first, then obtains DHCP leases, and
+//! configures the guest last, because the guest uses an address at once.
 
 use super::{VmActor, Wishes};
 use crate::hypervisor::RunningVm;
@@ -24,7 +24,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 /// Between attempts to get an address.
 const RETRY: Duration = Duration::from_secs(10);
 
-/// From a run to its switch and its guest.
+/// A run's connections to the switch and to its guest.
 #[derive(Clone)]
 pub(super) struct Way {
     settings: Arc<VmSettings>,

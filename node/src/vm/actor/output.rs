@@ -1,4 +1,4 @@
-//! What the actor does with its run's output: keeps it at its size, sends it on, waits for the last of it.
+//! The actor's output handling: trims the log, forwards it and waits for its final record.
 
 use super::VmActor;
 use crate::output::{self, Extent};

@@ -1,4 +1,4 @@
-//! What the actor keeps and tells of a run: its start, its end, each once and in order.
+//! Records and reports a run's start and end, each once and in order.
 
 use super::VmActor;
 use crate::vm::lifecycle::{self, Chore, Event, State, Verdict};

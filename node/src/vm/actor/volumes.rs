@@ -1,5 +1,5 @@
-//! What the actor does with its run's volumes: claims them before the guest mounts them, and gives them room
-//! while it runs.
+//! The actor's volume operations: claims volumes before the guest mounts them, and grows them
+//! during the run.
 
 use super::{VmActor, Wishes};
 use crate::hypervisor::{Deadlines, RunningVm, VolumeDisk};

@@ -1,4 +1,5 @@
-//! What comes from the agent: answers go to those who asked, and the rest is news.
+//! Inbound messages from the guest agent. Responses go to their requesters, and everything else
+//! becomes an event.
 
 use super::{Link, News, Over};
 use berth_model::VolumeId;

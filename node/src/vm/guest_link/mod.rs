@@ -1,22 +1,26 @@
-//! The link to the agent in a guest: the resumable channel over the machine's socket.
+//! The link to the guest agent: a resumable channel over the VM's socket.
 //!
 //! ```text
 //!  requests, stdin ──► window ──► channel ──► socket ──► agent
-//!  news ◄──────────────────────── channel ◄── socket ◄──
+//!  events ◄────────────────────── channel ◄── socket ◄──
 //! ```
-//! Runs as a task of its own until it is dropped with its machine. A broken connection is opened again and
-//! the channel goes on where it was.
 //!
-//! | file | holds |
+//! The link runs as its own task until it is dropped with its VM. A broken connection is reopened,
+//! and the channel resumes where it stopped.
+//!
+//! | module | purpose |
 //! |---|---|
-//! | `saying` | requests and stdin on their way into the channel |
-//! | `hearing` | what the agent says, as answers and news |
-//! | `modules` | kernel modules that the guest asks for |
-//! | `moving` | a link that goes along with its run |
+//! | `saying` | outbound requests and stdin |
+//! | `hearing` | inbound responses and events |
+//! | `modules` | serves kernel modules to the guest |
+//! | `moving` | transfers the link during a migration |
 //!
-//! Promises: requests keep their order, stdin keeps its own; stdin never runs ahead of the agent's credit;
-//! an agent that leaves a question unanswered for too long is reported, again and again.
-//! Does not: decide what news mean.
+//! Guarantees:
+//! - Requests stay in order, and so does stdin.
+//! - Stdin never exceeds the guest agent's credit.
+//! - An unresponsive guest agent is reported repeatedly.
+//!
+//! The caller interprets the events.
 
 mod hearing;
 mod modules;
@@ -58,7 +62,7 @@ const OLDER_THAN_NETWORKS: &str =
 const OLDER_THAN_DEVICES: &str =
     "the guest agent is too old to support devices and volume subpaths; run `cargo xtask assets`";
 
-/// What is asked of the agent.
+/// A request to the guest agent.
 #[derive(Debug)]
 pub enum Request {
     Say(HostToGuest),
@@ -90,7 +94,7 @@ pub enum Request {
     Arrivals(MigrationNumber, oneshot::Sender<Vec<Ends>>),
 }
 
-/// What must be neither lost nor repeated when a run moves.
+/// A message that must be delivered exactly once, even across a migration.
 #[derive(Debug)]
 pub enum Sure {
     /// A process beside the main one.
@@ -106,7 +110,7 @@ pub enum Stdin {
     Eof,
 }
 
-/// What is heard of the agent.
+/// An event from the guest agent.
 #[derive(Debug)]
 pub enum News {
     Ready {
@@ -175,9 +179,10 @@ pub async fn run(
     }
 }
 
-/// Nothing more can come of the link.
+/// The link is closed for good.
 struct Over;
 
+/// The state of the link's task.
 struct Link {
     endpoint: Endpoint,
     silence: Duration,

@@ -1,7 +1,9 @@
-//! A link that goes along with its run: the source writes its end down, and the target goes on with that.
+//! Transfers the guest link during a migration. The source saves its end of the channel, and the
+//! target resumes from that state.
 //!
-//! Promises: what either had taken of the other before is not said again, and all else is; who was told that something
-//! is taken need not repeat it, and who was not must.
+//! Guarantees:
+//! - Messages that either side has accepted are not resent, and all others are.
+//! - A sender must repeat a message exactly if it has not been acknowledged.
 
 use super::{Link, News, Request, Stdin, Sure};
 use crate::vm::exec::{Ends, Listener};

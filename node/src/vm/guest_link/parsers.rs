@@ -1,5 +1,5 @@
-//! Made-up conversations: whatever a guest says, and in whatever order, its node neither breaks nor
-//! keeps more of it than it should.
+//! Fuzz tests for the guest protocol. No sequence of guest messages may crash the node or exceed
+//! its memory bounds.
 
 use super::*;
 use berth_fuzz::Fuzz;

@@ -1,4 +1,4 @@
-//! What goes to the agent: requests in their order, and stdin as far as its credit reaches.
+//! Outbound messages to the guest agent: requests in order, and stdin within its credit.
 
 use super::{Link, Request, Stdin, time};
 use berth_model::guest::{

@@ -1,4 +1,4 @@
-//! From the power going off to what is told: the process's own word goes before everything else.
+//! Transitions from power-off to the final report. The process's own exit status takes precedence.
 
 use super::{Agent, Cause, Event, Machine, State, Step, exited, record, seek};
 use crate::hypervisor::Deadlines;

@@ -1,10 +1,11 @@
-//! What can happen to a run, and what can be done about it.
+//! The events and actions of a run's lifecycle.
 
 use super::Verdict;
 use berth_model::container::StopOrder;
 use berth_model::{Exit, Timestamp};
 use std::time::Duration;
 
+/// An input to the lifecycle.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
     /// Start anew.
@@ -22,7 +23,7 @@ pub enum Event {
     Migrating(Migrating),
 }
 
-/// Of a run that is to go on at another host.
+/// An event of a migration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Migrating {
     Ordered,
@@ -31,7 +32,7 @@ pub enum Migrating {
     Moved,
 }
 
-/// What the node was told.
+/// An order to the node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Order {
     Stop(StopOrder),
@@ -39,7 +40,7 @@ pub enum Order {
     Kill,
 }
 
-/// What an earlier node left.
+/// The state that a previous node process left behind.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Left {
     /// The end was recorded already.
@@ -52,7 +53,7 @@ pub enum Left {
     Elsewhere,
 }
 
-/// What the hypervisor says.
+/// An event from the hypervisor.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Machine {
     Prepared,
@@ -76,7 +77,7 @@ pub enum Machine {
     },
 }
 
-/// What is heard of the agent.
+/// An event from the guest agent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Agent {
     /// It waits to be told what to run.
@@ -92,6 +93,7 @@ pub enum Agent {
     Broken(String),
 }
 
+/// The completion of a task that the actor started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Chore {
     Recorded,
@@ -115,6 +117,7 @@ impl Timer {
     pub const ALL: [Timer; 4] = [Timer::Boot, Timer::Setup, Timer::Grace, Timer::End];
 }
 
+/// An operation for the actor to execute.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
     /// Settle a migration that is open, or that brings the run; look for a recorded end, then for the machine.

@@ -1,4 +1,5 @@
-//! One run of a container VM, from order to fact. Pure: `State x Event -> (State, Vec<Action>)`.
+//! The state machine of one run, from order to terminal fact. Pure:
+//! `State x Event -> (State, Vec<Action>)`.
 //!
 //! ```text
 //!  New ─Begin─► Preparing ─Prepared─► Queued ─SlotTaken─► Launching ─Launched─► Booting
@@ -17,21 +18,25 @@
 //!   └─Adopt─► Adopting ─► Booting or Running (it lives), Seeking (it is gone),
 //!                         Preparing (it never was), Telling (its end was recorded)
 //! ```
-//! A machine that goes by itself leads from where it was to Seeking.
+//!
+//! A VM that stops on its own moves the run from its current state to Seeking.
 //!
 //! ```text
 //!  Running ─Ordered─► Sending ─Moved─► Leaving ─Told, Cleaned─► Elsewhere
-//!     ▲─────Stayed───────┘                ▲── Adopting, as which a run also comes from another host
+//!     ▲─────Stayed───────┘                ▲── Adopting, also the first state of an incoming run
 //! ```
 //!
-//! A stop signals the process, after its grace kills it, and if even that does not help cuts the power.
-//! Before the process runs there is nothing to ask, so the power is cut at once. A process that has ended
-//! may leave much that its guest still writes to its disk; for that there is time.
+//! A stop signals the process, kills it after the grace period, and powers the VM off if that fails
+//! too. Before the process has started, a stop powers the VM off at once. After the process has
+//! exited, the guest gets time to flush its disk.
 //!
-//! Promises, held by the tests: every run that does not leave ends in exactly one terminal fact; that is told only
-//! when no machine of this run exists and its end is recorded; whatever has happened, a kill ends the
-//! run as soon as the world answers; the process's own end, if it is known, is what is told.
-//! Does not: wait, look, or know the time but as events bring it.
+//! Guarantees:
+//! - Every run that does not migrate away ends in exactly one terminal fact.
+//! - That fact is reported only after the run's VM is gone and its exit is recorded.
+//! - In any state, a kill ends the run as soon as the pending operations return.
+//! - The process's own exit status is reported whenever it is known.
+//!
+//! Tests check these guarantees. The state machine does no I/O and knows time only from events.
 
 mod ending;
 mod event;
@@ -47,6 +52,7 @@ use crate::hypervisor::Deadlines;
 use berth_model::container::StopOrder;
 use berth_model::{Exit, Timestamp};
 
+/// The state of a run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum State {
     New,
@@ -105,7 +111,7 @@ pub enum State {
     },
 }
 
-/// What was asked for while nothing could be done about it.
+/// An order that arrived when it could not be acted on yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Wish {
     Run,
@@ -124,6 +130,7 @@ pub enum Stopping {
     Settling,
 }
 
+/// The result of one transition: the next state and its actions.
 type Step = (State, Vec<Action>);
 
 /// What follows from `event`, which happened at `now` by the host's clock. Total: an event that means

@@ -1,4 +1,5 @@
-//! While it is open whether the run goes on at another host: whatever would end it here waits for that.
+//! Transitions during a migration. Any event that would end the run here waits for the migration's
+//! outcome.
 
 use super::running::running;
 use super::{Action, Agent, Chore, Event, Migrating, Order, State, Step, Stopping, step};

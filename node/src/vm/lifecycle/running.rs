@@ -1,4 +1,4 @@
-//! While the process runs: stopping it, and noticing that it cannot be.
+//! Transitions while the process runs: stopping it, and detecting that it cannot be stopped.
 
 use super::{
     Action, Agent, Cause, Event, Machine, Migrating, Order, State, Step, Stopping, Timer, exited,

@@ -1,4 +1,4 @@
-//! From the order to the process running: what may go wrong before there is anything to ask.
+//! Transitions from the order to a running process, including start-up failures.
 
 use super::moving::leave;
 use super::running::begin_stop;

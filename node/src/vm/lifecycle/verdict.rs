@@ -1,10 +1,10 @@
-//! How a run ended, and what is told of it.
+//! How a run ended, and the exit status reported for it.
 
 use crate::hypervisor::Deadlines;
 use berth_model::{Exit, Timestamp};
 use serde::{Deserialize, Serialize};
 
-/// What is told, and kept beside the container.
+/// The outcome that is reported and stored beside the container.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Verdict {
     pub kind: Kind,
@@ -12,6 +12,7 @@ pub struct Verdict {
     pub finished_at: Timestamp,
 }
 
+/// The category of an outcome.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Kind {
@@ -21,7 +22,7 @@ pub enum Kind {
     StartFailed,
 }
 
-/// Why the power went off.
+/// The reason the VM was powered off.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Cause {
     /// The process's own end is known.

@@ -1,19 +1,25 @@
-//! One side of one migration, from order to outcome. Pure: each event is answered with one action, and each action
-//! ends in one event.
+//! The state machine for one side of a migration, from order to outcome. Pure: each event yields
+//! one action, and each action ends in one event.
 //!
 //! ```text
 //!  New ─Begin─► Looking ─Undecided─► Copying ─Copied, Trouble─► Proposing ─Decided─► Acting ─Acted─► Tell
 //!   │              ├─────────────────Trouble──────────────────────▲  └─Undecided─┘      ▲
 //!   │              └─────────────────Decided──────────────────────┼─────────────────────┘
-//!   └─Trouble: an earlier node had begun it───────────────────────┘
+//!   └─Trouble: the node restarted meanwhile───────────────────────┘
 //! ```
-//! Promises, held by the tests: "moved" is proposed only by a target that has all of the machine, and once; whatever
-//! was proposed, what was decided counts; of two sides exactly one lets its machine go on.
+//!
+//! Guarantees:
+//! - Only a target that has the complete VM proposes "moved", and only once.
+//! - The recorded decision overrides any proposal.
+//! - Exactly one of the two sides resumes its VM.
+//!
+//! Tests check these guarantees.
 
 use berth_model::migration::{MigrationCost, MigrationNumber};
 use berth_model::{ContainerId, Fact};
 use serde::{Deserialize, Serialize};
 
+/// Source or target.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Side {
@@ -21,12 +27,14 @@ pub enum Side {
     Target,
 }
 
+/// Whether the run moved or stayed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Decision {
     Moved,
     Stayed,
 }
 
+/// The decision and the reason for it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Outcome {
     pub decision: Decision,
@@ -34,6 +42,7 @@ pub struct Outcome {
     pub reason: String,
 }
 
+/// The state of one side.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum State {
     New,
@@ -46,6 +55,7 @@ pub enum State {
     Acting(Outcome),
 }
 
+/// An input to the state machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
     Begin,
@@ -59,6 +69,7 @@ pub enum Event {
     Acted,
 }
 
+/// An operation for the caller to execute.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
     /// Read the decision, if there is one.

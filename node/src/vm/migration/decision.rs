@@ -1,12 +1,14 @@
-//! Whose a run is after a migration.
+//! The record of which host owns a run after a migration. Blocks on the datastore.
 //!
 //! ```text
-//! <datastore>/containers/<id>/migration.<number>      a symbolic link that reads `moved` or `stayed`
+//! <datastore>/containers/<id>/migration.<number>    symbolic link to `moved` or `stayed`
 //! ```
-//! A link appears with its text or not at all, only where there is none, and also on a datastore without a free
-//! block. It stays as long as its container: a node may come back at any time with a halted machine.
 //!
-//! Promises: a decision is on the disk before anybody is told it, whoever wrote it. Blocks on the datastore.
+//! Creating a symbolic link is atomic, fails if one exists, and works on a datastore without a free
+//! block. The link is kept as long as its container, because a node may return with a paused VM at
+//! any time.
+//!
+//! A decision is durable before it is returned, whichever host wrote it.
 
 use super::Decision;
 use crate::datastore::sync_directory;

@@ -1,7 +1,12 @@
-//! Files that go along with a run: what lies beside its delta, and the base disk that its guest has mounted.
+//! Transfers a run's files during a storage migration: the files beside its delta disk, and the
+//! base disk that the guest has mounted.
 //!
-//! Promises: each byte of a log has the same offset on both hosts, so that readers go on where they were; what was
-//! trimmed away takes no room; a target writes no other names than these. Does not: copy disks that are written.
+//! Guarantees:
+//! - Every log byte has the same offset on both hosts, so readers can continue.
+//! - Trimmed output takes no space.
+//! - A target writes only the expected file names.
+//!
+//! Writable disks are copied elsewhere.
 
 use super::Conduit;
 use super::sending::{SILENCE, silent};
@@ -25,11 +30,11 @@ pub(super) const BASE_COMING: &str = "base.coming";
 pub(super) const FULL: &str = "the target's datastore is full: no space left for the disks; free \
     space there, or choose another host";
 
-/// The source's: how far each file has gone out, by its name on the target.
+/// The source's progress for each file, by its name on the target.
 #[derive(Debug, Default)]
 pub(super) struct Outgoing(BTreeMap<String, u64>);
 
-/// The target's.
+/// The target's state of the file transfer.
 #[derive(Debug)]
 pub(super) struct Incoming {
     directory: PathBuf,

@@ -1,14 +1,18 @@
-//! Whose a run is where its delta goes along, so that the two hosts have no directory in common.
+//! Decides which host owns a run when its delta disk migrates too, so that the hosts share no
+//! directory.
 //!
 //! ```text
-//!  target: `asked` ─ HasAll ─► source: "moved" in its own directory ─ Yours ─► target: "moved" in its own, goes on
-//!             └─ no answer: waits for the cell, which the source tells
+//!  target: writes `asked` ─ HasAll ─► source: records "moved" ─ Yours ─► target: records "moved",
+//!             └─ no response: waits for the cell, to which the source reports      and resumes
 //! ```
-//! The source's decision is the one that counts, and is written as ever: once, by whoever comes first. The target's
-//! is a note of it, for a host that has lost its power.
 //!
-//! Promises: a source never waits for anybody; a target that has asked neither goes on nor lets go of its own
-//! accord, also under the next node.
+//! The source's decision is authoritative. As in any migration, it is written once and the first
+//! writer wins. The target keeps a copy for use after a power loss.
+//!
+//! Guarantees:
+//! - A source never waits for another party.
+//! - A target that has asked neither resumes nor discards its VM on its own, even after a node
+//!   restart.
 
 use super::decision;
 use super::sending::SILENCE;

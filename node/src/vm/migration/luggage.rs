@@ -1,10 +1,12 @@
-//! What each side does for the disks and files that go along, see [`berth_model::migration::Copies`].
+//! Storage migration: each side's handling of the disks and files that move with a run (see
+//! [`berth_model::migration::Copies`]).
 //!
 //! ```text
-//!  files ─► the target's machine starts ─► disks, until they are in step ─► memory ─► halt ─► the rest of the log
+//!  files ─► target VM starts ─► disks, until in sync ─► memory ─► pause ─► rest of the log
 //! ```
-//! Promises: where nothing goes along, nothing is said or done. Does not: delete what the source has; the cell has
-//! that done when it knows of the move.
+//!
+//! A migration without storage exchanges no messages here. The source's files are deleted later, on
+//! the cell's order, once the cell knows of the move.
 
 use super::files::{self, BASE_COMING, FULL, Incoming, Outgoing, unwritten};
 use super::passage::out_of_turn;
@@ -30,14 +32,14 @@ use twins::{Room, Twin};
 /// Between looks whether the copies are in step, at each of which the target is to answer.
 const LOOK: Duration = Duration::from_millis(100);
 
-/// The source's part.
+/// The source's side of a storage migration.
 pub(super) struct Packing {
     settings: Arc<VmSettings>,
     order: MigrationOrder,
     files: Outgoing,
 }
 
-/// The target's part.
+/// The target's side of a storage migration.
 pub(super) struct Unpacking {
     settings: Arc<VmSettings>,
     copies: Copies,

@@ -1,22 +1,25 @@
-//! One host's part in moving a run to another, see [`berth_model::migration`].
+//! One host's side of a live migration (see [`berth_model::migration`]).
 //!
 //! ```text
-//!  source:  machine ─► sending ─► conduit ═ streams ═ conduit ─► receiving ─► machine  :target
-//!                         └──────────────► decision ◄───────────────┘
+//!  source:  VM ─► sending ─► channel ═ streams ═ channel ─► receiving ─► VM  :target
+//!                    └──────────────► decision ◄───────────────┘
 //! ```
 //!
-//! | file | holds |
+//! | module | purpose |
 //! |---|---|
-//! | `course` | what is done when; pure |
-//! | `decision` | the word on the datastore that says whose the run is |
-//! | `leave` | who writes that word where the two have no directory in common |
-//! | `luggage`, `files`, `relay` | disks and files that go along |
-//! | `sending`, `receiving` | what the two say to each other, and do meanwhile |
-//! | `passage` | the way to the other node, which streams lay |
-//! | `patience` | when it is given up |
+//! | `course` | the state machine; pure |
+//! | `decision` | the record on the datastore of which host owns the run |
+//! | `leave` | the ownership protocol for hosts without a shared directory |
+//! | `luggage`, `files`, `relay` | storage migration: disks and files |
+//! | `sending`, `receiving` | the source and target halves of the protocol |
+//! | `passage` | the channel to the other node, connected by streams |
+//! | `patience` | the conditions that abort a migration |
 //!
-//! Promises: a machine that was halted for it goes on only where the decision says, and the other is gone before
-//! anything is told. Does not: tell; nor end without the datastore, whose word alone counts.
+//! A VM paused for a migration resumes only on the host that the decision names. The other VM is
+//! gone before any outcome is reported.
+//!
+//! The caller reports the outcome. A migration cannot finish without the datastore, because only
+//! the decision stored there counts.
 
 pub mod course;
 mod decision;
@@ -54,14 +57,14 @@ use tokio::sync::watch;
 /// Between attempts to reach the datastore.
 const RETRY: Duration = Duration::from_millis(500);
 
-/// What this host is in which migration.
+/// This host's role in a particular migration.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Part {
     pub side: Side,
     pub order: MigrationOrder,
 }
 
-/// What a run is told of it.
+/// The migration instructions given to a run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Migration {
     pub part: Part,
@@ -70,7 +73,7 @@ pub struct Migration {
     pub twins: Vec<Twin>,
 }
 
-/// Whose a run is, as far as this host knows.
+/// The owner of a run, as far as this host knows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Whereabouts {
     Here,
@@ -79,7 +82,7 @@ pub enum Whereabouts {
     At(HostId),
 }
 
-/// What this host has of a run while that is open.
+/// This host's resources for a run while the migration is undecided.
 pub(super) struct Party {
     pub settings: Arc<VmSettings>,
     pub part: Part,
@@ -96,7 +99,7 @@ pub(super) struct Party {
     granted: Option<Decision>,
 }
 
-/// What there is to copy.
+/// The copy work of this side.
 pub(super) enum Work {
     Send(Sending),
     Receive(Receiving),

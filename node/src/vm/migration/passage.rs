@@ -1,7 +1,9 @@
-//! The way between a run and the other node of its migration. A run opens it and holds one end; streams take the
-//! other, on their own thread, and lay the link.
+//! The channel between a run and the other node of its migration. The run opens it and keeps one
+//! end. Streams take the other end on their own thread and connect it to the other node.
 //!
-//! Promises: each end is taken once; a run that drops its end ends the link, and the other way round.
+//! Guarantees:
+//! - Each end is taken once.
+//! - Dropping the run's end closes the connection, and the reverse.
 
 use super::Part;
 use berth_model::ContainerId;
@@ -14,10 +16,11 @@ const MESSAGES: usize = 16;
 /// Of what the other node gives as a reason.
 const REASON_MAX: usize = 1000;
 
-/// Those of one node that streams have not taken yet. Clones are the same.
+/// The channels of this node that streams have not taken yet. Clones share the state.
 #[derive(Clone, Debug, Default)]
 pub struct Passages(Arc<watch::Sender<Vec<Passage>>>);
 
+/// A channel waiting for streams to connect it.
 #[derive(Debug)]
 pub struct Passage {
     pub container: ContainerId,
@@ -25,7 +28,7 @@ pub struct Passage {
     pub conduit: Conduit,
 }
 
-/// One end.
+/// One end of a channel.
 #[derive(Debug)]
 pub struct Conduit {
     pub sender: mpsc::Sender<Handover>,

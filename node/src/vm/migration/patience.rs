@@ -1,5 +1,5 @@
-//! When a host gives a migration up of its own accord: it is cancelled, not ordered any more, out of time, or its
-//! run is to end.
+//! The conditions under which a host aborts a migration: it is cancelled or withdrawn, it times
+//! out, or its run must stop.
 
 use crate::vm::handle::Wishes;
 use berth_model::migration::MigrationOrder;
@@ -7,6 +7,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+/// Watches for a reason to abort a migration.
 pub(in crate::vm) struct Patience {
     order: MigrationOrder,
     began: Instant,

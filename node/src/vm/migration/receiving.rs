@@ -1,7 +1,10 @@
 //! The target's half of [`berth_model::handover`].
 //!
-//! Promises: the machine that waits is the one that the source has, whatever the order says by now; whoever adopts
-//! the run directory knows that the run may be another's. Does not: write to a disk that is the source's.
+//! Guarantees:
+//! - The target VM has the same shape as the source VM, even if the order has changed since.
+//! - The run directory shows an adopting node that the run may belong to another host.
+//!
+//! The target never writes to a disk that the source owns.
 
 use super::luggage::Unpacking;
 use super::passage::out_of_turn;

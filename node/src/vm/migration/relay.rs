@@ -1,7 +1,10 @@
-//! What two hypervisors say of the disks that go along, beside all else on the link of their migration.
+//! Multiplexes the disk traffic between two hypervisors onto the migration's connection, without
+//! interpreting it.
 //!
-//! Promises: a run hears all else as before, in its order; when it drops its conduit the streams end, so that no
-//! guest's write waits for a migration that was given up. Does not: understand what is said.
+//! Guarantees:
+//! - The run receives all other messages unchanged and in order.
+//! - Dropping the run's channel end closes the disk streams, so no guest write waits for an aborted
+//!   migration.
 
 use super::Conduit;
 use crate::hypervisor::GuestStream;

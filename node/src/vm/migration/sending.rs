@@ -1,7 +1,9 @@
 //! The source's half of [`berth_model::handover`].
 //!
-//! Promises: the target hears that it has all only when this machine stays halted by itself, and what it wrote has
-//! left this host; little is on its way at any time, for a halted guest waits for all of that.
+//! Guarantees:
+//! - The target is told that it has everything only after the source VM is certain to stay paused
+//!   and its writes have left this host.
+//! - Little data is in flight at any time, because the paused guest must wait for all of it.
 
 use super::luggage::Packing;
 use super::passage::out_of_turn;

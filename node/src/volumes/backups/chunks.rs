@@ -1,4 +1,4 @@
-//! Pieces of a disk as they lie in a backup store: packed, and named by the digest of what they hold. Pure.
+//! Disk chunks in a backup store: compressed, and named by the digest of their contents. Pure.
 
 use crate::hypervisor::PIECE;
 use serde::{Deserialize, Serialize};

@@ -1,13 +1,19 @@
-//! Backups of volumes, in directories and S3-compatible stores.
+//! Volume backups in directories and S3-compatible stores.
 //!
 //! ```text
-//! <url>/<endpoint id>/<volume name>/<backup name>.json    the volume, and the digest of each of its pieces
-//!                                   chunks/<sha256>       a piece with content, packed
-//!                                   chunks/<sha256>.corrupt   empty; the next backup replaces that piece
+//! <url>/<endpoint id>/<volume name>/
+//!     <backup name>.json        manifest: the volume, and the digest of each chunk
+//!     chunks/<sha256>           a non-empty chunk, compressed
+//!     chunks/<sha256>.corrupt   empty marker; the next backup replaces that chunk
 //! ```
-//! Promises: each backup is whole by itself, and its list is written last, so one that broke off is none, and
-//! costs the next one nothing. Pieces that are there and readable are not sent again. Does not: encrypt, or say when a backup
-//! is due.
+//!
+//! Guarantees:
+//! - Each backup is complete on its own.
+//! - The manifest is written last, so an interrupted backup does not exist and does not affect the
+//!   next one.
+//! - Chunks that are present and readable are not uploaded again.
+//!
+//! Backups are not encrypted, and scheduling happens elsewhere.
 
 mod chunks;
 mod s3;

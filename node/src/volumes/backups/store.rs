@@ -1,8 +1,8 @@
-//! One backup store: its objects and their names. `writing` makes backups, `reading` restores and verifies
-//! them, `clearing` deletes them.
+//! One backup store: its objects and their names. `writing` creates backups, `reading` restores and
+//! verifies them, and `clearing` deletes them.
 //!
-//! Promises: a piece or a list that has its name is whole, also after a loss of power. Does not: keep two backups
-//! of one volume apart, whose jobs have their turns.
+//! A chunk or manifest under its final name is complete, even after a power loss. The volume's job
+//! lock serialises backups of one volume.
 
 pub(super) mod clearing;
 mod reading;
@@ -52,7 +52,7 @@ pub struct BackupStore {
     secrets: Vec<String>,
 }
 
-/// What makes a backup; without it its pieces are none.
+/// The manifest of a backup. Chunks without a manifest are not a backup.
 #[derive(Serialize, Deserialize)]
 struct List {
     format: u16,

@@ -1,9 +1,9 @@
-//! Who asked for a job: hears how far it is, and may leave at any moment.
+//! The requester of a job, which receives progress reports and may disconnect at any time.
 
 use berth_model::Bytes;
 use tokio::sync::watch;
 
-/// Whoever asked for the work.
+/// The requester of a job.
 pub struct Client {
     told: watch::Sender<(Bytes, Bytes)>,
     left: watch::Receiver<bool>,

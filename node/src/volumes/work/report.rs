@@ -1,8 +1,8 @@
-//! What the cell is told of a job that has ended. Pure.
+//! Builds the report of a finished job for the cell. Pure.
 //!
-//! Whoever broke out of a guest may have written any list of snapshots into a disk, and one that was adopted may
-//! have more of them than a volume can have. So a report holds what the cell keeps, which is never too long for
-//! it, and says how much it leaves out.
+//! A compromised hypervisor can write any snapshot list into a disk, and an adopted disk may have
+//! more snapshots than a volume allows. A report therefore contains only what the cell can store,
+//! and states how many snapshots it omits.
 
 use berth_model::volume::{JobReport, JobState, SNAPSHOTS_MAX, VolumeSnapshot};
 

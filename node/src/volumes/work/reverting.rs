@@ -1,9 +1,9 @@
-//! A disk that gets back what one of its snapshots holds.
+//! Reverts a disk to one of its snapshots.
 //!
-//! QEMU writes over the disk's own tables for that, and whoever loses its power or its program
-//! meanwhile may leave half of each. The snapshot is whole all the while, so it can be done again.
-//! `reverting.json` beside the disk tells that it was begun: from there on a job that is cancelled
-//! goes on to its end, too, and nobody mounts or copies the disk before it is whole again.
+//! QEMU overwrites the disk's active tables, so a power loss or crash can leave a mix of old and
+//! new contents. The snapshot stays intact, so the revert can be repeated. `reverting.json` beside
+//! the disk marks a revert in progress. From then on, even a cancelled job runs to completion, and
+//! the disk is neither mounted nor copied until it is consistent again.
 
 use super::{CANCELLED, Done, Job, Trouble, again, blocking, failed};
 use crate::causes::with_causes;
@@ -19,6 +19,7 @@ use std::path::Path;
 
 const BEGUN_FILE: &str = "reverting.json";
 
+/// The contents of `reverting.json`.
 #[derive(Serialize, Deserialize)]
 struct Begun {
     snapshot: String,

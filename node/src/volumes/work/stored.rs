@@ -1,7 +1,8 @@
-//! Jobs that need a backup store.
+//! Volume jobs that need a backup store.
 //!
-//! A backup leaves a mark in the disk, `store/backup`, which tells what changed since. The next one to this store
-//! follows it, if the mark is good and the backup still there; else it is a full one, and its note says why.
+//! A backup leaves a dirty bitmap named `store/backup` in the disk. The next backup to that store
+//! is incremental if the bitmap is valid and the earlier backup still exists. Otherwise it is a
+//! full backup, and its note gives the reason.
 
 use super::{CANCELLED, Done, Job, TOO_LATE, Trouble, blocking, failed, reverting};
 use crate::causes::with_causes;

@@ -1,14 +1,14 @@
-//! Where a machine is made that is nobody's yet.
+//! The directory of a spare VM that does not belong to a run yet.
 
 use super::super::{cable, process};
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// A directory of `spares`, with the name of the machine in it.
+/// A directory under `spares`, and the name of the VM in it.
 ///
-/// Promises: when this is dropped, for whatever reason, the machine ends and the directory is gone, unless the
-/// machine was given to a run together with its pid file.
+/// Dropping it kills the VM and removes the directory, unless the VM and its pid file were handed
+/// over to a run.
 #[derive(Debug)]
 pub struct Bench {
     pub path: PathBuf,

@@ -1,5 +1,5 @@
-//! Gives a machine that is there already what is in its disks, as open files: it may have no way to them.
-//! Volumes are disks that it did not have until then.
+//! Attaches disk contents to an existing VM. Files are passed as open descriptors, because the VM
+//! may have no path to them. Volumes are hot-plugged as new disks.
 
 use super::super::command_line::{self, Disk};
 use super::super::qmp::{Command, Monitor};
@@ -12,7 +12,7 @@ use std::path::Path;
 /// Numbers of volumes' open files in the machine.
 const VOLUMES: u32 = 20;
 
-/// What two disks are to hold.
+/// The files to attach as the base and delta disks.
 #[derive(Clone, Copy, Debug)]
 pub struct Contents<'a> {
     pub base: &'a Path,

@@ -1,17 +1,17 @@
-//! How a clone gives its host back the memory that its guest frees.
+//! Returns the memory that a clone's guest frees to the host.
 //!
-//! The guest names free pages to its balloon device. For each range QEMU first punches a hole into the file below
-//! the guest's memory, and only then drops its own pages. A clone's file is its template: sealed, so that the hole
-//! is refused and nothing is dropped. A seccomp filter therefore answers `fallocate` on that one descriptor with
-//! success, and does nothing. Dropped pages read as the template has them, which a guest that freed them cannot
-//! mind.
+//! The guest reports free pages to its balloon device. For each range, QEMU first punches a hole in
+//! the file that backs the guest's memory, and then discards its private pages. A clone's backing
+//! file is its sealed template, so the hole is refused and nothing is discarded. A seccomp filter
+//! therefore makes `fallocate` on that one descriptor succeed without effect. Discarded pages
+//! revert to the template's contents, which is harmless for pages that the guest has freed.
 //!
-//! A filter is set before QEMU begins and knows descriptors by number alone. What QEMU inherits is out of the way
-//! ([`super::super::process::out_of_the_way`]), so that machines of one template all open it under the same number: the
-//! first one shows which.
+//! The filter is installed before QEMU starts and identifies descriptors only by number. Inherited
+//! descriptors are moved to high numbers ([`super::super::process::out_of_the_way`]), so all clones
+//! of a template open it under the same number. The first clone reveals that number.
 //!
-//! Promises: no machine goes on whose filter names another file than its template. On a disk, a hole that is only
-//! pretended would be a write of zeroes that is lost.
+//! A VM never resumes if its filter matches any file but its template. On a disk, a faked hole
+//! would lose a write of zeros.
 
 use rustix::thread::CapabilitySet;
 use std::fs;

@@ -1,5 +1,5 @@
-//! Makes templates and spares in the background, one at a time, and ends those that are not worth their
-//! memory any more.
+//! Manages the warm pool in the background: creates templates and spares one at a time, and stops
+//! spares that no longer justify their memory.
 
 use super::kind::Kind;
 use super::spare::{Purpose, Spare};
@@ -19,7 +19,7 @@ const RETRY: Duration = Duration::from_secs(30);
 /// Kinds of which templates are kept in memory, each some 80 MiB: the one that nobody used for longest makes way.
 pub const KINDS_MAX: usize = 8;
 
-/// All there is of one kind.
+/// The template and spares of one kind.
 #[derive(Debug)]
 pub struct Shelf {
     template: Option<Template>,
@@ -67,7 +67,7 @@ impl Shelf {
     }
 }
 
-/// What is done next.
+/// The pool manager's next task.
 enum Chore {
     Template(Kind),
     Spare(Kind, Template, Purpose),

@@ -1,4 +1,4 @@
-//! What machines must have in common to start from one template, and what has to boot by itself. Pure.
+//! Defines which VMs can share a template and which must boot cold. Pure.
 
 use super::super::command_line::Uplink;
 use crate::hypervisor::LaunchPlan;
@@ -7,7 +7,7 @@ use berth_model::availability::witness::MachineKind;
 use berth_model::container::{BOOT_LABEL, COLD_BOOT};
 use serde::{Deserialize, Serialize};
 
-/// Machines of one kind differ in nothing that their guests see while they boot.
+/// The properties that a guest sees while it boots. VMs of one kind share a template.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Kind {
     pub vcpus: u64,
@@ -21,7 +21,7 @@ pub struct Kind {
 /// much of its host as one of its machines has. Larger machines boot.
 const MEMORY_MAX: Bytes = Bytes::gib(1);
 
-/// Why a machine boots by itself.
+/// The reason a VM boots instead of starting as a clone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Cold {
     /// Its container asks for it.

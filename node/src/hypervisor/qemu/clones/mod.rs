@@ -1,31 +1,37 @@
-//! Machines that start from a template instead of booting.
+//! Clones: VMs that start from a template instead of booting.
 //!
 //! ```text
-//!  first start of a kind ──► boots by itself; meanwhile its template is made
-//!                                │ boot, rehearse, halt, save
+//!  first start of a kind ──► boots cold, while its template is created
+//!                                │ boot, warm up, pause, save
 //!                                ▼
-//!                            template ──restore, rehearse, halt──► spares ──disks, log, go──► container VM
+//!                            template ──restore, warm up, pause──► spares
+//!                                                                    │ add disks and log, resume
+//!                                                                    ▼
+//!                                                               container VM
 //! ```
 //!
-//! A kind that a silent host ran is made ready before its first start here.
+//! A kind that an unresponsive host ran is prepared before its first start on this host.
 //!
-//! | file | holds |
+//! | module | purpose |
 //! |---|---|
-//! | `bench` | where machines are made, which end with it |
-//! | `kind` | which machines can share a template; pure |
-//! | `template` | templates as files |
-//! | `spare` | one machine that waits, and how it becomes somebody's |
-//! | `disks` | puts something behind disks that are there already |
-//! | `rehearsal` | what it does before it waits |
-//! | `giving_back` | how memory that its guest frees returns to the host |
-//! | `stock` | how many are worth their memory; pure |
-//! | `keeper` | makes and ends them in the background |
+//! | `bench` | the directory that owns a spare VM |
+//! | `kind` | which VMs can share a template; pure |
+//! | `template` | template files |
+//! | `spare` | a waiting VM and its handover to a run |
+//! | `disks` | attaches disk contents to an existing VM |
+//! | `rehearsal` | warms a VM up before it waits |
+//! | `giving_back` | returns freed guest memory to the host |
+//! | `stock` | sizes the warm pool; pure |
+//! | `keeper` | creates and stops templates and spares in the background |
 //!
-//! Promises: a clone has nothing of another's: its memory is its own once written, its random numbers are
-//! seeded by its node before its container runs. A machine that cannot be a clone boots, and the reason is
-//! counted. Nothing is left running that is neither a run's nor in `<run>/spares`.
-//! Does not: give a guest a kernel layout of its own; a container that wants one asks for it
-//! ([`berth_model::container::BOOT_LABEL`]).
+//! Guarantees:
+//! - Clones are isolated from each other. Memory is copy-on-write, and the node reseeds the guest's
+//!   RNG before the container starts.
+//! - A VM that cannot be cloned boots cold, and the reason is counted.
+//! - Every running VM belongs to a run or is in `<run>/spares`.
+//!
+//! Clones share their template's kernel address layout. A container that needs its own requests it
+//! with [`berth_model::container::BOOT_LABEL`].
 
 mod bench;
 mod disks;
@@ -93,7 +99,7 @@ pub struct Clones {
     keeper: Mutex<Option<tokio::task::JoinHandle<()>>>,
 }
 
-/// What machines are made with.
+/// The resources needed to create templates and spares.
 #[derive(Debug)]
 struct Workshop {
     program: PathBuf,

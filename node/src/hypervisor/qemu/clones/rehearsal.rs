@@ -1,6 +1,7 @@
-//! Has a machine that nobody waits for run a container of nothing, so that the next one finds its way warm.
+//! Warms up an idle VM by running an empty container in it, so that the real container starts
+//! faster.
 //!
-//! Its disks are scratch: an image with nothing in it, and a delta of its own that is gone when this ends.
+//! The warm-up uses scratch disks: an empty image, and a delta disk that is deleted afterwards.
 
 use super::super::command_line::Uplink;
 use super::super::delta::{self, Makers};
@@ -29,7 +30,7 @@ pub const TIMEOUT: Duration = Duration::from_secs(120);
 const FILES: u32 = 100;
 const DELTA_SIZE: Bytes = Bytes::mib(64);
 
-/// Where the disks of rehearsals are made.
+/// The location of the scratch disks for warm-ups.
 #[derive(Clone, Debug)]
 pub struct Stage {
     /// Laid out as a datastore is.

@@ -1,13 +1,15 @@
-//! A machine that was restored from its template and waits, halted, for somebody to need it.
+//! A spare: a VM that was restored from its template and waits, paused, for a run.
 //!
 //! ```text
-//!  <run>/spares/<name>/          sockets, pid file, console         it is nobody's
-//!        │ given its disks and its log, put into its control group
-//!        ▼ the pid file is moved last
-//!  <run>/<id>/<epoch>/           the same files                     it is this run's, and goes on
+//!  <run>/spares/<name>/          sockets, pid file, console         unassigned
+//!        │ attach disks and log, join the control group
+//!        ▼ move the pid file last
+//!  <run>/<id>/<epoch>/           the same files                     owned by the run, resumed
 //! ```
-//! Promises: at every moment the pid file says whose it is. Whoever finds one in `spares` ends it; what is in
-//! a run directory is adopted, see `Qemu::adopt`. One that is dropped ends, see [`Bench`].
+//!
+//! The location of the pid file always determines the owner. A VM found in `spares` is killed, and
+//! one found in a run directory is adopted (see `Qemu::adopt`). Dropping a spare kills it (see
+//! [`Bench`]).
 
 use super::super::command_line::{self, CONTENTS, Memory, Uplink};
 use super::super::confinement::{Binding, Entrance};
@@ -44,7 +46,7 @@ const FILES: [&str; 6] = [
     PID_FILE,
 ];
 
-/// What a machine is restored for.
+/// The reason a VM is restored from its template.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Purpose {
     /// Somebody waits for it.

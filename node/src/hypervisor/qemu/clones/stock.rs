@@ -1,10 +1,10 @@
-//! How many spares of a kind are worth their memory. Pure.
+//! Decides how many spares of each kind to keep. Pure.
 //!
-//! As many are made as were taken within the last [`WINDOW`], for what happened in a minute may happen in
-//! the next; at least [`Limits::idle`] of a kind that is in use at all. Those that are there are kept until
-//! another kind needs their place, or nobody asked for theirs within [`MEMORY_OF_USE`]: who starts many at once
-//! does so again. All kinds together hold no more than their part of what memory the host would have free
-//! without them.
+//! The target is the number taken within the last [`WINDOW`], on the assumption that demand
+//! repeats. A kind in use has at least [`Limits::idle`]. Existing spares are kept until another
+//! kind needs the capacity, or until their kind has not been requested for [`MEMORY_OF_USE`],
+//! because bursts tend to recur. All spares together use at most a fixed fraction of the memory
+//! that would be free without them.
 
 use berth_model::Bytes;
 use std::time::Duration;
@@ -21,7 +21,7 @@ const PART: u64 = 4;
 /// They are ended where they take more than this, so that none is made and ended by turns.
 const PART_HELD: u64 = 3;
 
-/// What an operator allows.
+/// The operator's limits on the warm pool.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
     /// Of a kind that was used lately; 0 to [`Self::most`].
@@ -30,7 +30,7 @@ pub struct Limits {
     pub most: usize,
 }
 
-/// One kind, as far as it matters here.
+/// The demand for one kind and its current spares.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Use {
     /// Spares that stand ready.
@@ -51,7 +51,7 @@ impl Use {
     }
 }
 
-/// What is to be done about the spares, one step at a time; the number is that of the kind.
+/// The next change to the warm pool. The number is the index of the kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
     Make(usize),

@@ -1,16 +1,19 @@
-//! Templates: machines that were booted once, halted and written down, for others to start from.
+//! Templates: VMs that were booted once, paused and saved, so that clones can start from them.
 //!
 //! ```text
-//! <templates>/<key>/memory        the guest's memory; each node holds a sealed copy, which its clones map,
-//!                                 keeping what they write to themselves
-//! <templates>/<key>/state         the rest of the machine
+//! <templates>/<key>/memory        guest memory; each node holds a sealed copy,
+//!                                 which its clones map copy-on-write
+//! <templates>/<key>/state         the remaining VM state
 //! <templates>/<key>/kind.json
 //! ```
-//! The key is made of all that a guest sees of its machine, of kernel and agent, of the hypervisor and of the
-//! host's boot: a template is not written through to the disk, and so holds for one boot.
 //!
-//! Promises: a template appears whole or not at all, also where several nodes of one machine share the
-//! directory; it is never written to again. Removing one takes it from no clone: what is mapped stays.
+//! The key covers the virtual hardware, the guest kernel and agent, the hypervisor and the host's
+//! boot id. Templates are not synced to disk, so they are valid for one boot only.
+//!
+//! Guarantees:
+//! - A template appears atomically, even if several nodes on one host share the directory.
+//! - A template is never modified.
+//! - Removing a template does not affect clones that have mapped it.
 
 use super::super::command_line::{self, Machine, Memory};
 use super::super::confinement::Entrance;

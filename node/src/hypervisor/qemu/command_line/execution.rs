@@ -1,4 +1,4 @@
-//! What depends on whether the processor or QEMU's translator executes a guest. Pure.
+//! Command-line options that depend on the accelerator, KVM or TCG. Pure.
 
 use berth_model::host::Accelerator;
 
@@ -24,8 +24,9 @@ pub fn kernel_command_line(accelerator: Accelerator, tsc_khz: Option<u64>) -> St
     line
 }
 
-/// Translated code is kept for reuse in so many MiB, where QEMU's default of a quarter of the guest's memory is
-/// charged to nobody. What does not fit makes all of it go and be translated again.
+/// Settings for TCG. The translation cache has a fixed size in MiB, because QEMU's default, a
+/// quarter of the guest's memory, is not accounted to any VM. When the cache overflows, it is
+/// flushed and all code is translated again.
 #[derive(Clone, Copy, Debug)]
 pub enum Translated {
     /// The code of a boot is not needed again, and an ordinary container's fits.

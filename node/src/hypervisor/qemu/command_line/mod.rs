@@ -1,13 +1,17 @@
-//! QEMU's command line for one container VM. Pure: a plan and what the host found out go in, words
-//! come out.
+//! Builds QEMU's command line for one container VM from a launch plan and the host's properties.
+//! Pure.
 //!
-//! Promises: every path is safe from QEMU's own syntax (JSON where QEMU takes it, commas doubled
-//! elsewhere); the machine type is pinned, so that a restart under a newer QEMU gives the guest the
-//! same machine; addresses of devices never depend on which optional devices there are.
-//! Does not: look at files, or know how the process is started.
+//! This file defines the machine. `disks`, `volumes` and `network` add their devices, and
+//! `execution` adds the accelerator's options.
 //!
-//! The machine stands here; `disks`, `volumes` and `network` add their devices, `execution` what depends on the
-//! accelerator.
+//! Guarantees:
+//! - Every path is escaped for QEMU: as JSON where QEMU accepts it, and with doubled commas
+//!   elsewhere.
+//! - The machine type is pinned, so a guest sees the same hardware after a restart under a newer
+//!   QEMU.
+//! - Device addresses never depend on which optional devices are present.
+//!
+//! Reading files and starting the process are left to the caller.
 
 pub mod cpu;
 mod disks;
@@ -40,7 +44,7 @@ const ROOM: u64 = 16 << 40;
 /// From this size on, a machine has room for the packed kernel, the unpacked one and the initramfs.
 const UNPACKS_KERNEL: Bytes = Bytes::mib(128);
 
-/// What holds for every container VM of a host.
+/// The settings shared by every container VM of a host.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Machine {
     /// Such as `pc-q35-7.2`.
@@ -70,7 +74,7 @@ pub enum UserNetwork {
     Restricted,
 }
 
-/// File descriptors of listening sockets that the process inherits.
+/// File descriptors of the listening sockets that QEMU inherits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Listeners {
     pub agent: i32,
@@ -79,7 +83,7 @@ pub struct Listeners {
     pub debug_monitor: i32,
 }
 
-/// Where a machine's guest comes from.
+/// The source of a VM's initial state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Beginning {
     Boot,
@@ -143,7 +147,7 @@ pub fn probe_words(machine: &Machine, listeners: Listeners) -> Vec<OsString> {
     words.0
 }
 
-/// Where the memory of a machine that is made ahead lies.
+/// The memory backing of a template or spare.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Memory<'a> {
     /// In this file, for others to start from.
@@ -223,6 +227,7 @@ pub fn processors_of_nodes(vcpus: u64, nodes: usize) -> Vec<Range<u64>> {
     (0..count).map(|node| start(node)..start(node + 1)).collect()
 }
 
+/// A builder for QEMU's argument list.
 #[derive(Default)]
 struct Words(Vec<OsString>);
 

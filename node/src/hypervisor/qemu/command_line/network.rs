@@ -1,4 +1,4 @@
-//! A machine's network device, and what it is connected to. Pure.
+//! A VM's network device and its backend. Pure.
 
 use super::{Machine, UserNetwork, Words, mac_text};
 use berth_model::container::NetworkMode;
@@ -6,7 +6,7 @@ use berth_model::guest::NOBODYS_MAC;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-/// Where frames of a machine go.
+/// The kind of network backend of a VM.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Uplink {
@@ -28,7 +28,7 @@ impl Uplink {
     }
 }
 
-/// An [`Uplink`] as one machine has it.
+/// An [`Uplink`] instantiated for one VM.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Wire {
     None,

@@ -1,7 +1,7 @@
-//! Disks of volumes: on the command line of a machine that boots, and for the monitor of one that is there
-//! already. Pure.
+//! Volume disks: command-line options for a VM that boots, and monitor arguments for an existing
+//! VM. Pure.
 //!
-//! Each is known to QEMU by its volume's serial number, so that whoever finds a machine running can name its
+//! QEMU knows each disk by its volume's serial number, so a node that adopts a VM can address its
 //! disks.
 
 use super::{Listeners, Words, path_text};

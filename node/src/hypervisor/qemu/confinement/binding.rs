@@ -1,11 +1,11 @@
-//! Binding of a container VM to NUMA nodes of this machine.
+//! Binds a container VM to NUMA nodes of this host.
 //!
-//! The hypervisor process may run on the processors of all its nodes only, from before its program
-//! is loaded; its guest's memory is bound by the command line; with more than one node each virtual
-//! CPU is then held on the processors of its own, so that what the guest takes for near is near.
+//! The hypervisor's CPU affinity is set to the CPUs of those nodes before `exec`. The command line
+//! binds the guest's memory. With more than one node, each vCPU is then pinned to its own node, so
+//! the guest's topology matches the host's.
 //!
-//! Promises: a node that is not there, or that has no processors or memory that this process may use,
-//! is an error that says what to do. Does not: choose nodes.
+//! A node that does not exist, or has no usable CPUs or memory, causes an error with advice. The
+//! nodes are chosen elsewhere.
 
 use super::super::command_line::processors_of_nodes;
 use super::super::qmp::Monitor;
@@ -15,6 +15,7 @@ use rustix::process::Pid;
 use rustix::thread::CpuSet;
 use std::collections::BTreeMap;
 
+/// The NUMA nodes that a VM is bound to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Binding {
     /// Numbers of the nodes and their processors, in the order of the guest's own nodes.

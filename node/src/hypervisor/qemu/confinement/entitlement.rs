@@ -1,13 +1,13 @@
-//! How much memory each container VM of a host is entitled to when there is not enough for all.
-//! Pure.
+//! Computes each container VM's memory entitlement when the host is short of memory. Pure.
 //!
-//! The weighted max-min share: every container VM gets its weight's part, but never less than its
-//! reservation nor more than its size; what one cannot use is dealt among the others. That is the
-//! level to which one vessel fills when water is poured into vessels of those bottoms and brims
-//! (see Bertsekas and Gallager, "Data Networks", §6.5.2, on max-min fairness).
+//! The result is the weighted max-min fair share. Each VM gets memory in proportion to its weight,
+//! but at least its reservation and at most its size. Memory that one VM cannot use is divided
+//! among the others. This is the water-filling algorithm (Bertsekas and Gallager, "Data Networks",
+//! §6.5.2).
 //!
-//! Promises: the sum is at most what there is, unless the reservations alone are more; when there is
-//! enough, each gets its whole size.
+//! Guarantees:
+//! - The sum does not exceed the available memory, unless the reservations alone do.
+//! - If there is enough memory, each VM gets its full size.
 
 use berth_model::{Bytes, Shares};
 use serde::{Deserialize, Serialize};
@@ -17,7 +17,7 @@ const FRACTION: u32 = 16;
 /// What one has that names no weight.
 const WEIGHT: u16 = 100;
 
-/// What one container VM may claim of its host.
+/// One container VM's claim on the host's memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Claim {

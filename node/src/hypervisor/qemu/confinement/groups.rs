@@ -1,16 +1,20 @@
-//! Control groups of hypervisors: one each, all inside one group of this host's own.
+//! Control groups for hypervisors: one per process, under one parent group per host. Blocks briefly
+//! on the kernel.
 //!
 //! ```text
 //! <parent>/berth-<host name>-<id>/                        cgroup_parent of the configuration
 //!     berth-<container>-<epoch>/                          one hypervisor process
 //! ```
-//! Whenever one comes or goes, what each is entitled to of the host's memory is reckoned anew and
-//! written where it changed. What each gets at most is written once.
 //!
-//! Promises: [`Groups::open`] has really made a group, put a process into it and removed it again; a
-//! group is removed when its process has ended; what a killed node left empty is removed by the next
-//! one. A bound that this kernel does not know, or does not let this node set, is named and left out.
-//! Blocks on the kernel, for moments.
+//! Memory entitlements are recomputed whenever a group is added or removed, and changed values are
+//! written. Limits are written once.
+//!
+//! Guarantees:
+//! - [`Groups::open`] verifies the setup by creating a group, adding a process and removing the
+//!   group.
+//! - A group is removed when its process has exited.
+//! - Empty groups left by a killed node are removed at the next start.
+//! - A limit that the kernel does not support, or that the node may not set, is logged and skipped.
 
 use super::entitlement::{Claim, entitlements};
 use super::hierarchy::{Bounds, Hierarchy, Value};
@@ -30,7 +34,7 @@ const COUNTER: &str = "pids";
 /// Version 1 deals memory by it. New kernels take what is written there, and forget it.
 const SOFT_LIMIT: &str = "memory.soft_limit_in_bytes";
 
-/// Why there are no control groups for container VMs.
+/// The reason control groups are unavailable for container VMs.
 #[derive(Debug, thiserror::Error)]
 pub enum GroupsError {
     #[error("no control group hierarchy with the cpu and memory controllers is mounted")]
@@ -46,7 +50,7 @@ pub enum GroupsError {
     NotJoined(PathBuf),
 }
 
-/// Where the groups are to be, and what is dealt out among them.
+/// The location of the groups and the resources to divide among them.
 #[derive(Clone, Debug)]
 pub struct GroupsOptions {
     /// Absolute, within the trees of control groups.
@@ -57,6 +61,7 @@ pub struct GroupsOptions {
     pub memory: Bytes,
 }
 
+/// The control groups of this host's hypervisors.
 #[derive(Debug)]
 pub struct Groups {
     hierarchy: Hierarchy,
@@ -68,6 +73,7 @@ pub struct Groups {
     members: Mutex<Members>,
 }
 
+/// The claims of the current groups, and the values written for them.
 #[derive(Debug, Default)]
 struct Members {
     claims: BTreeMap<String, Claim>,
@@ -75,7 +81,7 @@ struct Members {
     written: BTreeMap<PathBuf, String>,
 }
 
-/// The group of one hypervisor process.
+/// The control group of one hypervisor process.
 #[derive(Debug)]
 pub struct Group {
     name: String,

@@ -1,10 +1,7 @@
-//! Where the kernel's control groups are, and which files of a group say what. Pure.
+//! Paths and file contents of the kernel's control groups. Pure.
 //!
-//! Two layouts: one tree for every controller (version 2), or a tree for each (version 1). Where
-//! both are mounted, the controllers are in the trees of version 1 if those of cpu and memory are
-//! there.
-//!
-//! Promises: what it answers are paths and texts; nothing is read or written here.
+//! Two layouts are supported: one unified tree (cgroup v2), and one tree per controller (cgroup
+//! v1). If both are mounted, v1 is used when it has the cpu and memory controllers.
 
 use super::entitlement::Claim;
 use crate::mounts;
@@ -29,7 +26,7 @@ pub enum Hierarchy {
     Unified(PathBuf),
 }
 
-/// What a hypervisor gets at most, whatever it does.
+/// The hard resource limits of a hypervisor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Bounds {
     pub memory: Bytes,
@@ -37,7 +34,7 @@ pub struct Bounds {
     pub threads: u64,
 }
 
-/// A file in a group's directory and what is to stand in it.
+/// A control file of a group and the value to write to it.
 pub type Value = (PathBuf, String);
 
 impl Hierarchy {

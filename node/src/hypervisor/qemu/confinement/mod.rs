@@ -1,23 +1,23 @@
-//! What a hypervisor process is confined to on its host: NUMA nodes, and a control group that weighs
-//! it against its neighbours and bounds what it can take of the host.
+//! Resource confinement of a hypervisor process: NUMA binding, and a control group with shares and
+//! limits.
 //!
-//! | file | holds |
+//! | module | purpose |
 //! |---|---|
-//! | `binding` | processors of NUMA nodes |
-//! | `groups` | control groups: made, removed, dealt out |
-//! | `hierarchy` | where groups are and what stands in them; pure |
-//! | `entitlement` | how short memory is shared; pure |
+//! | `binding` | CPU affinity for NUMA nodes |
+//! | `groups` | creates, updates and removes control groups |
+//! | `hierarchy` | control group paths and file contents; pure |
+//! | `entitlement` | divides scarce memory; pure |
 //!
-//! Where groups work every container VM has one, for weights mean something only among groups. Where
-//! they do not, one that asks for shares is refused, and a memory reservation is what the scheduler
-//! reckons with and no more: nothing is allocated ahead.
+//! If control groups work, every container VM gets one, because weights are relative to sibling
+//! groups. Otherwise a VM that requests shares is refused, and a memory reservation is only
+//! scheduler accounting: nothing is preallocated.
 //!
-//! The bounds are for a hypervisor that its guest has taken over: a healthy one never comes near them, for a
-//! guest's own limits are kept inside it. Virtual CPUs are as many as were asked for, and need no bound; a
-//! process can have any number of threads.
+//! The limits protect the host from a compromised hypervisor. A healthy one never approaches them,
+//! because a container's own limits are enforced inside the guest. The number of vCPUs is fixed and
+//! needs no limit, but a process can create any number of threads.
 //!
-//! Promises: what was made for a process is written in its run directory first, so that the node that
-//! finds it ended can take it away.
+//! The resources created for a process are first recorded in its run directory, so any later node
+//! process can release them.
 
 mod binding;
 mod entitlement;
@@ -68,7 +68,7 @@ pub struct Gauges {
     pub grouped: IntGauge,
 }
 
-/// What is kept beside a process that is confined.
+/// The confinement settings saved in a process's run directory.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Record {
@@ -84,14 +84,14 @@ struct GroupRecord {
     claim: Claim,
 }
 
-/// What is to be given up when one process has ended.
+/// The resources to release when a process has exited.
 #[derive(Debug, Default)]
 pub struct Hold {
     group: Option<Group>,
     counted: Vec<IntGauge>,
 }
 
-/// What a process is put into before its program is loaded.
+/// The confinement applied to a process before `exec`.
 #[derive(Debug, Default)]
 pub struct Entrance {
     pub processors: Option<CpuSet>,

@@ -1,4 +1,4 @@
-//! The guest's half of the protocol, played by a script instead of an agent.
+//! The guest side of the protocol, driven by a script instead of a guest agent.
 
 mod saved;
 

@@ -1,4 +1,4 @@
-//! A scripted guest that is halted, written down, and goes on in another machine.
+//! Pauses and saves a scripted guest, and restores it in another VM.
 
 use super::{Beside, Guest};
 use berth_model::HealthReport;
@@ -11,7 +11,7 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-/// What its hypervisor does to it.
+/// A command from the hypervisor to the guest.
 #[derive(Debug)]
 pub enum Control {
     Halt(oneshot::Sender<Saved>),
@@ -19,7 +19,7 @@ pub enum Control {
     GoOn,
 }
 
-/// Where it is in its script; the fields are those of [`Guest`].
+/// The guest's position in its script. The fields are those of [`Guest`].
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Saved {
     at: usize,

@@ -1,8 +1,8 @@
-//! What each trust level lets pass, as the tests of all drivers hold it.
+//! The traffic that each trust level allows, shared by the tests of all drivers.
 
 use berth_model::Trust;
 
-/// Who may begin to speak, where all on the network have this level. Answers always pass.
+/// The connections allowed when every NIC on the network has this level. Replies always pass.
 #[derive(Clone, Copy, Debug)]
 pub struct Row {
     pub trust: Trust,

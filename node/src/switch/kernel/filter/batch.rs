@@ -1,7 +1,6 @@
-//! Messages for nftables in the kernel, and the socket that they go through.
+//! Netlink messages for nftables, and the socket that sends them.
 //!
-//! Promises: a batch happens whole or not at all. Does not: say what is in one; that is
-//! [`super::Filter`]'s.
+//! A batch is applied atomically. [`super::Filter`] decides its contents.
 
 use super::expressions::{Rule, number};
 use super::rules::{BRIDGE, Chain, HOST};
@@ -250,7 +249,7 @@ fn comment(text: &str) -> Vec<u8> {
     [COMMENT, length].into_iter().chain(text.bytes()).chain([0]).collect()
 }
 
-/// To nftables in the kernel.
+/// A netlink socket to nftables.
 pub struct Line {
     socket: Socket,
     /// Of the last message.

@@ -1,4 +1,4 @@
-//! What rules count, read out of the kernel's own words. Pure.
+//! Parses rule counters from netlink responses. Pure.
 
 use netlink_packet_core::{NLA_HEADER_SIZE, NlasIterator};
 use std::collections::BTreeMap;

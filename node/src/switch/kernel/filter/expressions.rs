@@ -1,11 +1,12 @@
-//! What rules are made of: parts of frames, held against values and sets. Pure.
+//! The building blocks of rules: frame fields compared with values and sets. Pure.
 //!
 //! ```text
 //! rule().is(KIND, IP).not_among(&[OUT_OF, FROM_ADDRESS], "fellows").lost(Lost::Trust)
 //! ether type ip iifname . ip saddr != @fellows counter drop comment "trust"
 //! ```
-//! A key of several parts lies in the kernel's registers one behind the other, each from a whole
-//! word of 4 bytes on; that is how [`super::sets`] writes its elements, too.
+//!
+//! The fields of a concatenated key occupy consecutive kernel registers, each aligned to 4 bytes.
+//! [`super::sets`] encodes its elements the same way.
 
 use crate::switch::fabric::Lost;
 use netlink_packet_core::DefaultNla;
@@ -28,7 +29,7 @@ const INVERTED: u32 = 1;
 const DROP: Verdict = Verdict::Other(0);
 const ACCEPT: Verdict = Verdict::Other(1);
 
-/// Of a frame, or of what the kernel knows beside it.
+/// A field of a frame or of its kernel metadata.
 #[derive(Clone, Copy)]
 pub enum Part {
     Known {
@@ -70,7 +71,7 @@ pub const ICMP_TYPE: Part = Part::Read { base: TRANSPORT, offset: 0, length: 1 }
 /// Whose MAC a neighbour announces.
 pub const ND_TARGET: Part = Part::Read { base: TRANSPORT, offset: 8, length: 16 };
 
-/// Steps that a frame goes through until one is not true of it.
+/// A sequence of expressions, evaluated until one does not match.
 pub struct Rule {
     pub steps: Vec<Expressions>,
     /// Why it drops frames, if it counts them.

@@ -1,17 +1,20 @@
-//! Who may send what to whom, where the kernel carries it: two tables of nftables.
+//! The packet filter for kernel forwarding, as two nftables tables.
 //!
-//! | file | holds |
+//! | module | purpose |
 //! |---|---|
-//! | `rules` | chains, which never change; `rules.nft` has them as people write them |
-//! | `expressions` | what rules are made of |
-//! | `sets` | names, addresses and ports of machines |
-//! | `batch` | messages, and the way to the kernel |
-//! | `counters` | what was dropped |
+//! | `rules` | the fixed chains; `rules.nft` has them in `nft` syntax |
+//! | `expressions` | the building blocks of rules |
+//! | `sets` | interface names, addresses and ports of VMs |
+//! | `batch` | netlink messages and their socket |
+//! | `counters` | counts of dropped packets |
 //!
-//! Promises: chains stay as they are and sets follow, so that what was spoken by UDP is not
-//! forgotten; the kernel goes on with them while no process of ours runs. Does not: run `nft`, or
-//! hinder who removes all tables of the host, as services for firewalls do when they start. All is
-//! open then until [`Filter::follow`] is called: look at [`Filter::is_there`] now and then.
+//! Guarantees:
+//! - Updates change only the sets, never the chains, so the record of UDP peers is preserved.
+//! - The filter stays in force while no berth process is running.
+//!
+//! The `nft` program is not used. Nothing prevents another program from flushing all tables, as
+//! firewall services do when they start. All traffic is then allowed until [`Filter::follow`] is
+//! called, so poll [`Filter::is_there`].
 
 mod batch;
 mod counters;
@@ -26,6 +29,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
+/// The desired filter configuration for all VMs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Guards {
     /// By names of their taps.
@@ -38,7 +42,7 @@ pub struct Guards {
     pub vxlan: Option<(u16, BTreeSet<IpAddr>)>,
 }
 
-/// Of one machine's first NIC, but for its MACs.
+/// The filter configuration of one VM's first NIC. The MAC addresses cover all of its NICs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Guard {
     /// Of all its NICs: frames of the others pass with tags.
@@ -59,6 +63,7 @@ pub struct Guard {
     pub rates: Rates,
 }
 
+/// The nftables filter in the kernel.
 pub struct Filter {
     line: Line,
     /// `None`: nobody knows what the kernel has.

@@ -1,14 +1,14 @@
-//! The chains of both tables, as data: `rules.nft` beside it says the same in the words of `nft`.
-//! Pure.
+//! The chains of both tables, as data. `rules.nft` in this directory has the same rules in `nft`
+//! syntax. Pure.
 //!
 //! ```text
-//! prerouting ─► machine           its own MAC and addresses, and whom its trust level lets it ask
-//! input                           nothing of a network is for this host
-//! forward                         tags go to trunks and come from there
-//! postrouting ─► guarded ─► ports who may ask it; ports that have other numbers inside
+//! prerouting ─► machine             source MAC and address checks; outbound trust level
+//! input                             guest traffic never reaches this host
+//! forward                           tagged frames go only to and from trunks
+//! postrouting ─► guarded ─► ports   inbound trust level; port translation
 //! ```
-//! Promises: a chain is the same whatever machines there are. Does not: know them; that is
-//! [`super::sets`]'s.
+//!
+//! The chains do not depend on which VMs exist. [`super::sets`] holds the per-VM data.
 
 use super::expressions::{
     ARP_ADDRESS, ARP_MAC, FRAGMENT, FRAGMENT6, FROM_ADDRESS, FROM_ADDRESS6, FROM_MAC, FROM_PORT,

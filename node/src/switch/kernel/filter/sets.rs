@@ -1,8 +1,10 @@
-//! What the sets of both tables hold, from the machines that are there. Pure.
+//! Computes the set contents of both tables from the local VMs. Pure.
 //!
-//! Promises: names of machines stand in sets and in no rule. Does not: touch what machines spoke by
-//! UDP, which the kernel writes there itself. A set that gets another shape gets another name: the
-//! kernel refuses to change one, and a switch finds those of its predecessor.
+//! VM interface names appear only in sets, never in rules. The sets of UDP peers are filled by the
+//! kernel and left alone.
+//!
+//! A set whose type changes must get a new name. The kernel refuses to redefine a set, and a switch
+//! inherits the sets of its predecessor.
 
 use super::rules::{BRIDGE, HOST};
 use super::{Guard, Guards};
@@ -33,7 +35,7 @@ pub struct Set {
     pub form: Form,
 }
 
-/// Of a part of a key, as `nft` numbers them.
+/// The type of a key field, numbered as in `nft`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     Address = 7,
@@ -108,7 +110,7 @@ impl Kind {
 /// By names of sets, and by keys.
 pub type Elements = BTreeMap<&'static str, BTreeMap<Vec<u8>, Worth>>;
 
-/// What an element has beside its key.
+/// The data of an element, apart from its key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Worth {
     Nothing,

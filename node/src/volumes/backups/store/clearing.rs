@@ -1,9 +1,11 @@
-//! What goes from a backup store: surplus backups of a schedule, those that people delete, and
-//! pieces.
+//! Deletion from a backup store: expired scheduled backups, backups that users delete, and
+//! unreferenced chunks.
 //!
-//! Promises: a piece stays as long as any backup needs it; one that broke off leaves pieces without
-//! a list at most, which go with the next deletion. Does not: keep others from the folder, which
-//! the cell does.
+//! Guarantees:
+//! - A chunk is kept while any backup refers to it.
+//! - An interrupted operation leaves at most unreferenced chunks, which the next deletion removes.
+//!
+//! The cell ensures exclusive access to the folder.
 
 use super::{BackupStore, List, Listing, chunk_path, list_path, marker_path};
 use berth_model::volume::{is_by_hand, series};

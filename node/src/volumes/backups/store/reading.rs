@@ -1,4 +1,4 @@
-//! What reads backups: a restore, and a check.
+//! Restores and verifies backups.
 
 use super::{BackupStore, List, UNDER_WAY, blocking, chunk_path, marker_path, next_of};
 use crate::hypervisor::PIECE;
@@ -12,7 +12,7 @@ use std::os::unix::fs::FileExt as _;
 use std::sync::Arc;
 use tokio::task::JoinSet;
 
-/// How a piece was found.
+/// The result of checking a chunk.
 enum Found {
     Whole,
     Missing,
