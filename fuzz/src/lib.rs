@@ -10,7 +10,7 @@
 //! It runs on the stable toolchain, where nobody tells which code was reached; that a parser says
 //! something new is taken for it.
 //!
-//! Promises: what broke a parser is printed, in hex, as it went in. Each parser gets as many seconds
+//! Guarantees: what broke a parser is printed, in hex, as it went in. Each parser gets as many seconds
 //! as `BERTH_FUZZ` says: `cargo xtask test` says 10, and 60 with `--long`. Without it they are two.
 //! Does not: shrink what it found.
 

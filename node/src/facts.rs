@@ -1,7 +1,9 @@
-//! What this host is and has, as its node tells the leader.
+//! Collects the host's identity, capacity and capabilities, which the node reports to the leader.
+//! Blocks on datastores.
 //!
-//! Promises: the same machine gives the same facts, so that only a change is told; what an option
-//! says instead of the machine is taken at its word. Blocks on datastores.
+//! Guarantees:
+//! - An unchanged host yields identical facts, so only changes are reported.
+//! - A configured value overrides the detected one without verification.
 
 mod addresses;
 
@@ -30,7 +32,7 @@ use std::io;
 use std::path::Path;
 use tokio::sync::watch;
 
-/// What stays as it is while the node runs.
+/// Facts that do not change while the node runs.
 pub struct Machine {
     pub accelerator: Accelerator,
     pub cpu: Option<GuestCpu>,
@@ -46,7 +48,7 @@ pub struct Machine {
     pub guard: Guard,
 }
 
-/// What is known of how well this host is kept from being a second writer.
+/// The status of the safeguards that keep this host from becoming a second writer.
 #[derive(Clone)]
 pub struct Guard {
     /// Whether the keeper says that a watchdog stands behind it.
@@ -56,6 +58,7 @@ pub struct Guard {
     pub locks: watch::Receiver<locks::Found>,
 }
 
+/// Collects the facts of this host.
 pub struct Gatherer {
     settings: Settings,
     machine: Machine,
@@ -67,7 +70,7 @@ pub struct Gatherer {
 
 /// The kernel does not say what every machine has.
 #[derive(Debug, thiserror::Error)]
-#[error("cannot read {path} of this machine")]
+#[error("cannot read {path} on this host")]
 pub struct FactsError {
     path: &'static str,
     #[source]

@@ -1,7 +1,10 @@
-//! The node's side of the link to the keeper: its standing out, the keeper's status in.
+//! The node's client for the keeper: sends the host's connectivity and receives the keeper's
+//! status.
 //!
-//! Promises: a fenced run is asked to stop once, and killed when the keeper says that its grace is over. Fences
-//! count as strong only while a keeper says so.
+//! Guarantees:
+//! - A fenced run gets one stop request, and is killed when the keeper reports that its grace
+//!   period is over.
+//! - Fences count as strong only while a keeper reports them as strong.
 
 use crate::agent::ListRuns;
 use crate::keeper::decide::{LeaseState, RunId};
@@ -20,6 +23,7 @@ use tokio::sync::watch;
 
 const PERIOD: Duration = Duration::from_millis(500);
 
+/// The state of the node's connection to the keeper.
 pub struct Attendant {
     pub run_directory: PathBuf,
     /// What the keeper is told.
@@ -47,7 +51,8 @@ pub async fn attend(attendant: Attendant) {
         attendant.hold_for_strong(false);
         attendant.hold_for_late(BTreeMap::new());
         if missed.as_ref() != Some(&error) {
-            tracing::warn!(error, "no keeper; this host's leases are not renewed");
+            tracing::warn!(error,
+                "cannot connect to the keeper; this host's leases are not being renewed");
             missed = Some(error);
         }
     }
@@ -70,7 +75,7 @@ impl Attendant {
             };
             // Not before it answers: one of an earlier release says hello, and then hangs up.
             if self.metrics.keeper_connected.get() == 0 {
-                tracing::info!("keeper is there");
+                tracing::info!("connected to the keeper");
                 self.metrics.keeper_connected.set(1);
                 *missed = None;
             }
@@ -119,7 +124,7 @@ impl Attendant {
             let is_news = asked.insert(id);
             if is_news {
                 let grace_seconds = stop.grace_seconds;
-                tracing::warn!(%container, %epoch, grace_seconds, "a fenced run is stopped");
+                tracing::warn!(%container, %epoch, grace_seconds, "stopping a fenced run");
             }
             // The last second is for its guest to put the disks to rest.
             match stop.grace_seconds.checked_sub(1) {

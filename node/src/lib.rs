@@ -1,7 +1,12 @@
-//! One host: obeys assignments, runs container VMs, reports what it saw, serves their streams.
+//! The software of one host: applies assignments, runs container VMs, reports their state and
+//! serves their streams.
 //!
-//! Three processes live here: [`run`] is the node, [`keeper::run`] renews the host's leases and
-//! fences, [`berth_node_switch::run`] holds its network state. Each goes on without the others.
+//! A host runs three processes, and each keeps running when the others stop. [`run`] is the node.
+//! [`keeper::run`] is the keeper, which renews the host's leases and applies fences. The switch is
+//! the crate `berth-node-switch`.
+//!
+//! The hypervisor, the image store and the datastore are crates in this folder too. None of them
+//! depends on this one.
 
 pub mod agent;
 pub mod assignment_diff;

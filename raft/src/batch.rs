@@ -1,6 +1,6 @@
 //! What one log entry holds: a batch of commands, stamped by the leader.
 //!
-//! Promises: a batch carries its format's version, and one of an unknown version is an error.
+//! Guarantees: a batch carries its format's version, and one of an unknown version is an error.
 
 use berth_wire::codec::{self, CodecError};
 use berth_wire::envelope::{self, EnvelopeError, Format};

@@ -1,7 +1,7 @@
 //! Files as snapshots need them: written whole, renamed, listed, removed. On the system's disk, or on a
 //! simulated one.
 //!
-//! Promises: what was written or renamed is synced when the call returns.
+//! Guarantees: what was written or renamed is synced when the call returns.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
@@ -13,6 +13,7 @@ use raft_engine::env::{FileSystem, Handle};
 
 use crate::log::SimulatedFiles;
 
+/// The file operations that snapshots need.
 #[derive(Clone, Debug)]
 pub(crate) enum Files {
     Disk,

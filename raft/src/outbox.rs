@@ -1,6 +1,6 @@
 //! Where messages to other replicas go: a bounded queue per peer, emptied by that peer's link.
 //!
-//! Promises: sending never waits. A message to a peer without a link, or with a full queue, is
+//! Guarantees: sending never waits. A message to a peer without a link, or with a full queue, is
 //! dropped, which Raft allows. A peer that leaves the group takes its queue with it, and a queue that
 //! is gone ends its link. Does not: keep messages for a peer that comes back; they would be old.
 

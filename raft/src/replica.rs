@@ -4,7 +4,7 @@
 //!   log state ─► snapshot it names ─► machine.restore ─► raft applies the entries behind it again
 //! ```
 //!
-//! Promises: a directory of another cell, replica or group is refused, and so is a damaged one;
+//! Guarantees: a directory of another cell, replica or group is refused, and so is a damaged one;
 //! nothing is guessed. What is told to raft as applied is exactly what the restored snapshot holds.
 
 use std::fs::File;
@@ -52,10 +52,10 @@ pub struct Replica;
 /// Why a replica did not start.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    #[error("raft settings make no sense")]
+    #[error("invalid raft settings")]
     Options(#[from] OptionsError),
     #[error(
-        "certificate {found} cannot speak for replica {id}; it needs the role scheduler and the \
+        "certificate {found} is not valid for replica {id}; it needs the role scheduler and the \
          replica id as its id"
     )]
     Identity { found: Identity, id: ReplicaId },
@@ -75,9 +75,9 @@ pub enum StartError {
          {expected_cell}; choose the right directory"
     )]
     ForeignLog { found: ReplicaId, found_cell: String, expected: ReplicaId, expected_cell: String },
-    #[error("snapshot {index} cannot be restored: {detail}")]
+    #[error("cannot restore snapshot {index}: {detail}")]
     Restore { index: u64, detail: String },
-    #[error("raft does not start from this log")]
+    #[error("cannot start raft from this log")]
     Raft(#[from] raft::Error),
     #[error("cannot listen on {address}")]
     Listen {
@@ -161,14 +161,14 @@ pub(crate) fn open_log(options: &Options) -> Result<EngineLog, StartError> {
     Ok(log)
 }
 
-/// What a replica starts from.
+/// The stored state from which a replica starts.
 pub(crate) struct Files {
     pub(crate) cell: String,
     pub(crate) log: Arc<dyn LogStore>,
     pub(crate) snapshots: Snapshots,
 }
 
-/// A replica that has read its files; nothing runs yet.
+/// A replica that has read its files but is not running yet.
 pub(crate) struct Opened<M> {
     options: Options,
     machine: M,
@@ -179,7 +179,7 @@ pub(crate) struct Opened<M> {
     progress: Progress,
 }
 
-/// Ends of the channels that the loop sends into or hears from.
+/// The loop's ends of its channels.
 pub(crate) struct Ends {
     pub(crate) inbox: Receiver<Input>,
     pub(crate) queues: UnboundedReceiver<PeerQueue>,
@@ -188,7 +188,7 @@ pub(crate) struct Ends {
     pub(crate) members: watch::Receiver<Members>,
 }
 
-/// How the loop gets done what it does not do itself.
+/// The workers to which the loop delegates.
 pub(crate) struct Hands {
     pub(crate) aside: Aside,
     pub(crate) fatal: Fatal,

@@ -1,6 +1,6 @@
 //! Cells of benchmarks that hold no containers: hosts and policies, ready to be set up.
 //!
-//! Promises: the same for the same arguments; ids of hosts are in the order of their numbers.
+//! Guarantees: the same for the same arguments; ids of hosts are in the order of their numbers.
 //! Does not: choose sizes; `made_up` and the traces do.
 
 use berth_model::cluster::host::Accelerator;

@@ -1,6 +1,6 @@
 //! What must hold for a benchmark's figures to count, recounted from the parts.
 //!
-//! Promises: sums that the fleet keeps are not believed: every held place, container VM and volume is
+//! Guarantees: sums that the fleet keeps are not believed: every held place, container VM and volume is
 //! counted again. Does not: know rules; `rules::referee` does.
 
 use berth_model::{Bytes, ContainerVm, Host, HostId, NumaNodes, Resources};
@@ -8,7 +8,7 @@ use berth_scheduler::Fleet;
 use berth_scheduler_core::placement::{Ask, Guides, scan};
 use std::collections::BTreeMap;
 
-/// What is taken of one host.
+/// The recounted allocations of one host.
 #[derive(Debug, Default)]
 struct Taken {
     charge: Resources,
@@ -117,7 +117,7 @@ pub fn none_of(wrong: &[String], detail: impl Into<String>) -> Result<String, St
         return Ok(detail.into());
     }
     let shown = wrong[..wrong.len().min(SHOWN)].join("; ");
-    Err(if wrong.len() > SHOWN { format!("{shown}; {} in all", wrong.len()) } else { shown })
+    Err(if wrong.len() > SHOWN { format!("{shown}; {} in total", wrong.len()) } else { shown })
 }
 
 /// Share of the hosts' cpu or memory that is charged, whichever is fuller, in percent.

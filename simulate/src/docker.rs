@@ -1,6 +1,6 @@
 //! What benchmarks make at Docker endpoints, by the program `docker`.
 //!
-//! Promises: every container, volume and network whose name a [`Docker`] gave is removed by [`tidily`], also if
+//! Guarantees: every container, volume and network whose name a [`Docker`] gave is removed by [`tidily`], also if
 //! SIGINT or SIGTERM ends the benchmark.
 
 use crate::sheet::Sheet;
@@ -82,7 +82,10 @@ pub async fn tidily<'a, E: From<DockerError>>(
     };
     for docker in endpoints {
         if let Err(error) = docker.clean().await {
-            tracing::warn!(%error, names = docker.prefix, "some of what was made is left behind");
+            tracing::warn!(
+                %error, names = docker.prefix,
+                "cannot remove some of the benchmark's objects"
+            );
         }
     }
     outcome

@@ -1,7 +1,7 @@
 //! Cells of tests that were killed. Their processes, bridges and namespaces stay on the machine, and the
 //! next test that wants the same name or ports could not begin.
 //!
-//! Promises: a cell whose test still runs is not touched, nor one that no test made.
+//! Guarantees: a cell whose test still runs is not touched, nor one that no test made.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};

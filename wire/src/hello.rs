@@ -1,6 +1,6 @@
 //! The first message on every link: which protocol versions a side speaks.
 //!
-//! Promises: two sides agree on the highest version that both speak, or learn why they cannot.
+//! Guarantees: two sides agree on the highest version that both speak, or learn why they cannot.
 //! Does not: act on features; whoever owns the link looks at those of the other side.
 
 use serde::{Deserialize, Serialize};
@@ -20,11 +20,11 @@ pub struct Hello {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum HelloError {
     #[error(
-        "no protocol version in common: we speak {our_min} to {our_max}, build {build:?} speaks \
-         {their_min} to {their_max}; upgrade the older side"
+        "no protocol version in common: this build supports {our_min} to {our_max}, build \
+         {build:?} supports {their_min} to {their_max}; upgrade the older side"
     )]
     NoCommonVersion { our_min: u16, our_max: u16, their_min: u16, their_max: u16, build: String },
-    #[error("hello names an empty range of protocol versions, {0} to {1}")]
+    #[error("hello has an empty range of protocol versions, {0} to {1}")]
     EmptyRange(u16, u16),
 }
 

@@ -1,6 +1,6 @@
 //! A link: typed messages in frames over mutual TLS, opened by a Hello.
 //!
-//! Promises: `receive` may be cancelled and called again without losing a message; a link that the
+//! Guarantees: `receive` may be cancelled and called again without losing a message; a link that the
 //! peer closed in order ends with `None`, one that was cut ends with an error. Messages over the
 //! link's limit are refused on both sides. It fails once the peer's certificate is revoked.
 //! Does not: retry, reconnect or queue. A cancelled `send` may have written half a frame: drop the
@@ -38,7 +38,7 @@ pub enum LinkError {
     Io(#[source] io::Error),
     #[error("handshake failed")]
     Handshake(#[source] io::Error),
-    #[error("tls configuration was refused")]
+    #[error("invalid TLS configuration")]
     Tls(#[source] rustls::Error),
     #[error("peer did not finish its {0} in time")]
     TimedOut(&'static str),
@@ -46,7 +46,7 @@ pub enum LinkError {
     Revoked,
     #[error("peer closed the link before its hello")]
     ClosedEarly,
-    #[error("message of {length} bytes is over the link's limit of {limit}")]
+    #[error("message of {length} bytes exceeds the link's limit of {limit}")]
     TooLong { length: usize, limit: usize },
     #[error(transparent)]
     Identity(#[from] IdentityError),

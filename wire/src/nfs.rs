@@ -1,7 +1,8 @@
-//! Whether an NFS server answers: it is asked to do nothing, which all of them can (RFC 5531, procedure 0).
+//! Checks whether an NFS server responds, with the NULL procedure that every server supports (RFC
+//! 5531, procedure 0). A successful connect is not enough, because the kernel of a hung server
+//! still accepts connections.
 //!
-//! A connection alone says little, for the kernel of a server that hangs still accepts it.
-//! Does not: find out what the server has, or in which versions.
+//! Does not: discover the server's exports or versions.
 
 use std::io::{self, ErrorKind, Read as _, Write as _};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
@@ -29,7 +30,7 @@ fn ask_at(address: SocketAddr, patience: Duration) -> io::Result<()> {
     let mut answer = [0; 12];
     match stream.read_exact(&mut answer) {
         Ok(()) if answer[4..] == ANSWER => Ok(()),
-        Ok(()) => Err(io::Error::other("it serves something else")),
+        Ok(()) => Err(io::Error::other("it is not an NFS server")),
         // The kernel's word for a time that is over.
         Err(error) if error.kind() == ErrorKind::WouldBlock => Err(ErrorKind::TimedOut.into()),
         Err(error) => Err(error),

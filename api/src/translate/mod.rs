@@ -1,16 +1,12 @@
-//! Docker's words into ours and back: a pure zone.
+//! Translates between Docker's API types and berth's model. This module is pure.
 //!
-//! `request` is the create body, `spec` merges it with the image's config, `container` and
-//! `listing` show container VMs as Docker does, `exec` processes beside their main one, `image` shows images;
-//! `removal`, `making` and `transfer` are what becomes of them, `search` finds others; `signal`, `time`, `name`,
-//! `reference`, `capacity`, `platform` and `filter` are the small notations; `mounts`, `confinement`, `tmpfs`, `health`,
-//! `restart`, `log`, `nic` and `ports` are parts of a create request; `volume` and `network` are those that are to
-//! be made;
-//! `top`, `stats` and `archive` show what guests say; `frame` and `detach` are the notations of
-//! attached streams.
+//! [`container`], [`image`], [`network`] and [`volume`] each parse the requests for that object and
+//! render it as Docker Engine does. `/v1` uses them where it accepts Docker's notation, so that both
+//! APIs create the same container VM. The other modules parse small formats.
 //!
-//! Promises: a value that is not understood is an error that names it, never a guess.
-//! Does not: decide which fields are looked at; `fields` does, before.
+//! Guarantees: an unrecognized value is an error that names the value.
+//!
+//! Does not: decide which fields are read; `fields` does that first.
 
 pub mod container;
 pub mod event;

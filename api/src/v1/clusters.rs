@@ -1,4 +1,4 @@
-//! Clusters: made, shown, removed. Their policies are a resource of their own.
+//! Cluster operations: create, get, list and remove. Policies are a separate resource.
 
 use super::call::Call;
 use super::errors::{Kind, Problem};
@@ -35,7 +35,7 @@ pub const OPERATIONS: &[Operation] = &[
         id: "listClusters",
         needs: Need::Cell(Access::Viewer),
         tag: "clusters",
-        summary: "Clusters, page by page.",
+        summary: "List clusters.",
         parameters: &[LIST, &[fields(schema_of::<ClusterView>)]],
         body: None,
         answers: &[Answer {
@@ -54,7 +54,7 @@ pub const OPERATIONS: &[Operation] = &[
         id: "createCluster",
         needs: Need::Cell(Access::Admin),
         tag: "clusters",
-        summary: "Makes a cluster; hosts join it by their configuration.",
+        summary: "Create a cluster. Hosts join it through their configuration.",
         parameters: &[WRITE],
         body: Some(Body {
             schema: schema_of::<ClusterRequest>,
@@ -91,7 +91,7 @@ pub const OPERATIONS: &[Operation] = &[
         id: "getCluster",
         needs: Need::Cell(Access::Viewer),
         tag: "clusters",
-        summary: "A cluster, and what its hosts hold.",
+        summary: "Get a cluster with its capacity and allocations.",
         parameters: &[&[NAME, fields(schema_of::<ClusterView>)], READ],
         body: None,
         answers: &[ONE],
@@ -105,10 +105,11 @@ pub const OPERATIONS: &[Operation] = &[
         id: "deleteCluster",
         needs: Need::Cell(Access::Admin),
         tag: "clusters",
-        summary: "Removes a cluster without hosts.",
+        summary: "Remove a cluster that has no hosts.",
         parameters: &[&[EMPTY], CHANGE],
         body: None,
-        answers: &[Answer { status: 204, summary: "It is gone.", content: &[], etag: false }],
+        answers: &[Answer { status: 204, summary: "The object was \
+            removed.", content: &[], etag: false }],
         problems: &[Kind::InUse],
         links: &[],
         handler: handler!(delete),
@@ -154,7 +155,7 @@ async fn create(call: Call) -> Result<HttpResponse, Problem> {
 
 /// Somebody was faster.
 pub fn gone(what: &str) -> Problem {
-    Problem::new(Kind::Conflict, format!("the {what} was removed meanwhile"))
+    Problem::new(Kind::Conflict, format!("the {what} was removed by a concurrent request"))
 }
 
 async fn delete(call: Call) -> Result<HttpResponse, Problem> {

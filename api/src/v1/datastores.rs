@@ -1,4 +1,4 @@
-//! Datastores: shown, put into maintenance, forgotten.
+//! Datastore operations: get, list, maintenance and forget.
 
 use super::call::Call;
 use super::clusters::gone;
@@ -36,15 +36,15 @@ pub const OPERATIONS: &[Operation] = &[
         id: "listDatastores",
         needs: Need::Cell(Access::Viewer),
         tag: "datastores",
-        summary: "Datastores, page by page.",
+        summary: "List datastores.",
         parameters: &[
             LIST,
             &[
-                named("host", "That this host reaches.", "host-1"),
+                named("host", "Filter by a host that can reach it.", "host-1"),
                 Parameter::query(
                     "class",
                     Shape::Text { least: 0, most: 255, pattern: "^[^\\u0000]*$" },
-                    "Of this class alone.",
+                    "Filter by storage class.",
                 ),
                 fields(schema_of::<DatastoreView>),
             ],
@@ -66,7 +66,7 @@ pub const OPERATIONS: &[Operation] = &[
         id: "getDatastore",
         needs: Need::Cell(Access::Viewer),
         tag: "datastores",
-        summary: "A datastore, and what it holds.",
+        summary: "Get a datastore with its capacity and allocations.",
         parameters: &[&[NAME, fields(schema_of::<DatastoreView>)], READ],
         body: None,
         answers: &[ONE],
@@ -80,7 +80,7 @@ pub const OPERATIONS: &[Operation] = &[
         id: "patchDatastore",
         needs: Need::Cell(Access::Operator),
         tag: "datastores",
-        summary: "Begins or ends a datastore's maintenance: nothing new is placed on it.",
+        summary: "Start or end datastore maintenance, which blocks new placements.",
         parameters: &[&[NAME], CHANGE],
         body: Some(Body {
             schema: schema_of::<DatastoreChange>,
@@ -98,10 +98,11 @@ pub const OPERATIONS: &[Operation] = &[
         id: "forgetDatastore",
         needs: Need::Cell(Access::Admin),
         tag: "datastores",
-        summary: "Forgets a datastore that no host reaches and nothing is on.",
+        summary: "Forget an empty datastore that no host can reach.",
         parameters: &[&[LOST], CHANGE],
         body: None,
-        answers: &[Answer { status: 204, summary: "It is gone.", content: &[], etag: false }],
+        answers: &[Answer { status: 204, summary: "The object was \
+            removed.", content: &[], etag: false }],
         problems: &[Kind::InUse, Kind::Conflict, Kind::Contradiction],
         links: &[],
         handler: handler!(forget),

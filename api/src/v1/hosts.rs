@@ -1,4 +1,4 @@
-//! Hosts: shown, put into maintenance, forgotten.
+//! Host operations: get, list, maintenance, forget and give up.
 
 use super::call::Call;
 use super::clusters::gone;
@@ -46,18 +46,18 @@ pub const OPERATIONS: &[Operation] = &[
         id: "listHosts",
         needs: Need::Cell(Access::Viewer),
         tag: "hosts",
-        summary: "Hosts, page by page.",
+        summary: "List hosts.",
         parameters: &[
             LIST,
             &[
-                named("cluster", "Of this cluster alone.", "main"),
+                named("cluster", "Filter by cluster.", "main"),
                 Parameter::query(
                     "state",
                     Shape::Word(&["connected", "silent"]),
-                    "In this state alone.",
+                    "Filter by state.",
                 ),
-                Parameter::query("condition", Shape::Word(CONDITIONS), "In this condition alone."),
-                Parameter::query("maintenance", Shape::Truth, "In maintenance, or not."),
+                Parameter::query("condition", Shape::Word(CONDITIONS), "Filter by condition."),
+                Parameter::query("maintenance", Shape::Truth, "Filter by maintenance mode."),
                 fields(schema_of::<HostView>),
             ],
         ],
@@ -78,7 +78,7 @@ pub const OPERATIONS: &[Operation] = &[
         id: "getHost",
         needs: Need::Cell(Access::Viewer),
         tag: "hosts",
-        summary: "A host, and what it holds.",
+        summary: "Get a host with its capacity and allocations.",
         parameters: &[&[NAME, fields(schema_of::<HostView>)], READ],
         body: None,
         answers: &[ONE],
@@ -92,7 +92,7 @@ pub const OPERATIONS: &[Operation] = &[
         id: "patchHost",
         needs: Need::Cell(Access::Operator),
         tag: "hosts",
-        summary: "Begins or ends a host's maintenance: nothing new is placed there.",
+        summary: "Start or end host maintenance, which blocks new placements.",
         parameters: &[&[NAME], CHANGE],
         body: Some(Body {
             schema: schema_of::<HostPatch>,
@@ -110,10 +110,11 @@ pub const OPERATIONS: &[Operation] = &[
         id: "deleteHost",
         needs: Need::Cell(Access::Admin),
         tag: "hosts",
-        summary: "Forgets a host that is silent and holds nothing.",
+        summary: "Forget an unresponsive host that has no allocations.",
         parameters: &[&[SILENT], CHANGE],
         body: None,
-        answers: &[Answer { status: 204, summary: "It is gone.", content: &[], etag: false }],
+        answers: &[Answer { status: 204, summary: "The object was \
+            removed.", content: &[], etag: false }],
         problems: &[Kind::InUse, Kind::Conflict, Kind::Contradiction],
         links: &[],
         handler: handler!(delete),
@@ -124,7 +125,7 @@ pub const OPERATIONS: &[Operation] = &[
         id: "giveUpHost",
         needs: Need::Cell(Access::Operator),
         tag: "hosts",
-        summary: "Ends a restored cell's wait for a host that is lost.",
+        summary: "Stop waiting for a lost host in the roll call of a restored cell.",
         parameters: &[&[NAME], CHANGE],
         body: None,
         answers: &[ONE],

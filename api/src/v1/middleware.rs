@@ -1,4 +1,4 @@
-//! Around every request: its id, its count, who asks, and the body of a problem.
+//! Middleware for every request: request id, metrics, client identity and problem bodies.
 
 use super::Api;
 use super::errors::PROBLEM_JSON;
@@ -67,7 +67,7 @@ pub async fn observe(
     let status = response.status().as_u16();
     let seconds = begun.elapsed().as_secs_f64();
     api.metrics.answered(PLACEMENT, method, &route, status, seconds);
-    tracing::debug!(request = %id, method, route, status, "an API request was answered");
+    tracing::debug!(request = %id, method, route, status, "API request completed");
     Ok(response)
 }
 

@@ -1,8 +1,8 @@
-//! Pages of lists: in the order of ids, from token to token.
+//! Pagination of lists, in id order, with opaque tokens.
 //!
-//! Promises: an object that is there from the first page to the last is on exactly one of them,
-//! whatever comes and goes meanwhile. A token of another incarnation of the cell is gone; one
-//! that was cut or invented is refused. Does not: freeze a list; later pages show later states.
+//! An object that exists from the first page to the last appears on exactly one page, despite
+//! concurrent changes. A token from another incarnation of the cell has expired (410). A truncated
+//! or invented token is rejected. A list is not a snapshot: later pages show later states.
 
 use super::call::Call;
 use super::errors::{Kind, Problem};
@@ -104,7 +104,7 @@ pub(super) fn seal(id: &str, path: &str, fleet: &Fleet) -> String {
 
 pub(super) fn unseal(token: &str, path: &str, fleet: &Fleet) -> Result<String, Problem> {
     let wrong = || {
-        let detail = "page: not a token of an earlier page of this list; start again without it";
+        let detail = "page: not a page token of this list; start again without it";
         Problem::new(Kind::UnknownToken, detail)
     };
     let bytes = URL_SAFE_NO_PAD.decode(token).map_err(|_| wrong())?;
@@ -119,7 +119,7 @@ pub(super) fn unseal(token: &str, path: &str, fleet: &Fleet) -> Result<String, P
     if place[8..] != self::place(fleet)[8..] {
         return Err(Problem::new(
             Kind::Gone,
-            "page: the cell was restored since that page; start again without the token",
+            "page: the cell was restored after this token was issued; start again without it",
         ));
     }
     String::from_utf8(id.to_vec()).map_err(|_| wrong())

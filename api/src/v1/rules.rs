@@ -1,4 +1,4 @@
-//! Placement rules: made, shown with what breaks them, replaced, removed.
+//! Placement rule operations: create, get with violations, list, replace and remove.
 
 use super::call::Call;
 use super::clusters::gone;
@@ -41,16 +41,16 @@ pub const OPERATIONS: &[Operation] = &[
         id: "listRules",
         needs: Need::Cell(Access::Viewer),
         tag: "rules",
-        summary: "Rules, page by page.",
+        summary: "List rules.",
         parameters: &[
             LIST,
             &[
-                named("endpoint", "Of this endpoint alone.", "default"),
-                Parameter::query("kind", Shape::Word(KINDS), "Of this kind alone."),
+                named("endpoint", "Filter by endpoint.", "default"),
+                Parameter::query("kind", Shape::Word(KINDS), "Filter by rule kind."),
                 Parameter::query(
                     "status",
                     Shape::Truth,
-                    "Show of each how many it speaks of and what breaks it, too.",
+                    "Include each rule's subject count and violations.",
                 ),
                 fields(schema_of::<RuleView>),
             ],
@@ -72,7 +72,7 @@ pub const OPERATIONS: &[Operation] = &[
         id: "createRule",
         needs: Need::Cell(Access::Operator),
         tag: "rules",
-        summary: "Makes a rule; what is placed against it already is reported.",
+        summary: "Create a rule. Existing placements that violate it are reported.",
         parameters: &[WRITE],
         body: Some(Body {
             schema: schema_of::<RuleRequest>,
@@ -101,7 +101,7 @@ pub const OPERATIONS: &[Operation] = &[
         id: "getRule",
         needs: Need::Cell(Access::Viewer),
         tag: "rules",
-        summary: "A rule: how many it speaks of, and what breaks it.",
+        summary: "Get a rule with its subject count and violations.",
         parameters: &[&[NAME, fields(schema_of::<RuleView>)], READ],
         body: None,
         answers: &[ONE],
@@ -115,7 +115,7 @@ pub const OPERATIONS: &[Operation] = &[
         id: "putRule",
         needs: Need::Cell(Access::Operator),
         tag: "rules",
-        summary: "Replaces what a rule demands, and of whom.",
+        summary: "Replace a rule's selector and constraint.",
         parameters: &[&[NAME], CHANGE],
         body: Some(Body {
             schema: schema_of::<RulePut>,
@@ -134,10 +134,11 @@ pub const OPERATIONS: &[Operation] = &[
         id: "deleteRule",
         needs: Need::Cell(Access::Operator),
         tag: "rules",
-        summary: "Removes a rule.",
+        summary: "Remove a rule.",
         parameters: &[&[SPARE], CHANGE],
         body: None,
-        answers: &[Answer { status: 204, summary: "It is gone.", content: &[], etag: false }],
+        answers: &[Answer { status: 204, summary: "The object was \
+            removed.", content: &[], etag: false }],
         problems: &[Kind::Ambiguous],
         links: &[],
         handler: handler!(delete),

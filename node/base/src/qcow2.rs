@@ -1,8 +1,11 @@
-//! What the headers of disks say, which are qcow2 files.
+//! Reads and checks the qcow2 headers of disks. Blocks on datastores.
 //!
-//! Promises: a disk whose header was read keeps its data in its own file. Whoever broke out of a guest can write
-//! the name of any other there, and the next hypervisor opens that before it gives up its rights. Does not: look
-//! at what a disk stands on. Hypervisors are told that, whatever the header says. Blocks on datastores.
+//! A disk that passes the check stores its data in its own file. A compromised hypervisor could
+//! name any other file as the data file, and the next hypervisor would open it before dropping
+//! privileges.
+//!
+//! Backing files are not checked, because hypervisors are given them explicitly and ignore the
+//! header.
 
 use berth_model::Bytes;
 use std::fs::File;
@@ -31,10 +34,11 @@ pub fn header(disk: &Path) -> io::Result<Header> {
         file.read_exact_at(&mut bytes, at).map(|()| bytes)
     };
     if field(0)? != MAGIC {
-        return Err(io::Error::other("it is no disk of ours"));
+        return Err(io::Error::other("not a qcow2 file"));
     }
     if u64::from_be_bytes(field(72)?) & DATA_ELSEWHERE != 0 {
-        return Err(io::Error::other("it names another file for its data; was it tampered with?"));
+        return Err(io::Error::other(
+            "the disk refers to an external data file; it may have been tampered with"));
     }
     Ok(Header {
         size: Bytes(u64::from_be_bytes(field(24)?)),
@@ -70,6 +74,6 @@ mod tests {
         assert!(header(&directory.path().join("alone")).unwrap().has_snapshots);
         let elsewhere = format!("data_file={}", directory.path().join("data").display());
         let text = made("hollow", &["-o", &elsewhere]).unwrap_err().to_string();
-        assert!(text.contains("another file for its data"), "{text}");
+        assert!(text.contains("an external data file"), "{text}");
     }
 }

@@ -16,8 +16,8 @@ pub struct SyslogOptions {
 /// A server that is not every tenant's to choose.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "output cannot go to the syslog server {0}, which is the host's own or next to it; choose another, or \
-     name it in the node's option `syslog.servers`"
+    "syslog server {0} is on the host itself or at a link-local address; choose another server, or \
+     add it to the node's option `syslog.servers`"
 )]
 pub struct NearServer(pub String);
 

@@ -5,9 +5,9 @@ use std::path::Path;
 /// An option that cannot be honoured.
 #[derive(Debug, thiserror::Error)]
 pub enum OptionsError {
-    #[error("option `{option}`: {rule}, `{value}` is not")]
+    #[error("option `{option}`: invalid value `{value}`: {rule}")]
     Refused { option: &'static str, value: String, rule: &'static str },
-    #[error("option `{option}`: {what} `{value}` stands there twice")]
+    #[error("option `{option}`: duplicate {what} `{value}`")]
     Twice { option: &'static str, what: &'static str, value: String },
 }
 
@@ -31,5 +31,5 @@ pub fn absolute(option: &'static str, path: &Path) -> Result<(), OptionsError> {
     if path.is_absolute() {
         return Ok(());
     }
-    refuse(option, &path.display().to_string(), "the path is absolute")
+    refuse(option, &path.display().to_string(), "must be an absolute path")
 }

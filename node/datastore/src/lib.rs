@@ -1,17 +1,22 @@
-//! Directories that hold images and container VMs, and which of them this host reaches.
+//! Datastores: the directories that store images and container VMs, and their reachability from
+//! this host.
 //!
 //! ```text
-//! <datastore>/berth-datastore.json    which datastore this is, the same to every host
-//! <datastore>/images/<config digest>/<format>/…    <datastore>/containers/<id>/…
-//! <datastore>/layers/<digest>/…    what images are made of
+//! <datastore>/berth-datastore.json                marker: the datastore's identity on every host
+//! <datastore>/images/<config digest>/<format>/…   base disks
+//! <datastore>/containers/<id>/…                   files of container VMs
+//! <datastore>/layers/<digest>/…                   image layers
 //! <datastore>/volumes/<folder>/<id>/…    see `berth_node::volumes`
 //! <datastore>/leases/<host>, <host>.fences/…    see `berth_node::keeper`, and `locks`
-//! <datastore>/spool, trash    what is being made or deleted
+//! <datastore>/spool, trash                        files being created or deleted
 //! ```
 //!
-//! Promises: a datastore's marker is made whole or not at all, once, whoever comes first; a
-//! directory that is missing, read-only or another datastore than before is said so by name and
-//! tried again. Does not: mount anything.
+//! Guarantees:
+//! - The marker is created atomically and once, by the first host.
+//! - A directory that is missing, read-only or a different datastore than before is reported by
+//!   name and retried.
+//!
+//! Mounting is left to the operator.
 
 pub mod lease;
 pub mod locks;
@@ -66,7 +71,7 @@ pub struct Datastore {
 #[derive(Debug, thiserror::Error)]
 pub enum DatastoreError {
     #[error(
-        "datastore `{name}`: {} is not there; make the directory, or mount it first",
+        "datastore `{name}`: {} does not exist; create the directory or mount it",
         path.display()
     )]
     Missing { name: String, path: PathBuf },
@@ -76,7 +81,7 @@ pub enum DatastoreError {
     )]
     Unmarked { name: String, path: PathBuf },
     #[error(
-        "datastore `{name}`: {} is not mounted; mount it, or delete {} to make a new, empty \
+        "datastore `{name}`: {} is not mounted; mount it, or delete {} to create a new, empty \
          datastore there",
         path.display(),
         record.display()
@@ -85,7 +90,7 @@ pub enum DatastoreError {
     #[error("datastore `{name}`: {} is not a directory", path.display())]
     NotADirectory { name: String, path: PathBuf },
     #[error(
-        "datastore `{name}`: {} cannot be written; mount it read-write or give berth the right",
+        "datastore `{name}`: {} is not writable; mount it read-write or fix its permissions",
         path.display()
     )]
     ReadOnly {
@@ -94,7 +99,7 @@ pub enum DatastoreError {
         #[source]
         source: io::Error,
     },
-    #[error("datastore `{name}`: no space left in {}; free some", path.display())]
+    #[error("datastore `{name}`: no space left in {}; free some space", path.display())]
     Full { name: String, path: PathBuf },
     #[error(
         "datastore `{name}`: {} is marked as `{found}`; correct the name or the path",
@@ -102,7 +107,7 @@ pub enum DatastoreError {
     )]
     OtherName { name: String, path: PathBuf, found: String },
     #[error(
-        "datastore `{name}`: marker in {} has format {found}, this build knows {FORMAT}; \
+        "datastore `{name}`: marker in {} has format {found}, but this build supports {FORMAT}; \
          run a newer release",
         path.display()
     )]
@@ -155,7 +160,7 @@ impl Datastore {
                 return Err(DatastoreError::Missing { name, path });
             }
             Err(source) => {
-                return Err(DatastoreError::Io { name, path, what: "look at", source });
+                return Err(DatastoreError::Io { name, path, what: "access", source });
             }
         }
         let marker = match read_marker(options)? {
@@ -169,7 +174,7 @@ impl Datastore {
         let datastore = Datastore { id: marker.id, name, path, class, labels };
         for directory in DIRECTORIES {
             let made = fs::create_dir_all(datastore.path.join(directory));
-            made.map_err(|source| trouble(options, "make directories in", source))?;
+            made.map_err(|source| trouble(options, "create directories in", source))?;
         }
         Ok(datastore)
     }

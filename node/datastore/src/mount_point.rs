@@ -1,7 +1,9 @@
-//! Keeps a node that starts before a datastore is mounted from making a new datastore in the bare mount point.
+//! Prevents a node that starts before a datastore is mounted from creating a new datastore in the
+//! empty mount point.
 //!
-//! `<state directory>/mounts/<datastore>` names the mount point that last held the datastore. It is no symbolic link,
-//! which would lead whoever copies the state directory into `/`.
+//! `<state directory>/mounts/<datastore>` contains the mount point that last held the datastore. It
+//! is a regular file, because a tool that copies the state directory would follow a symbolic link
+//! into `/`.
 
 use super::{Datastore, DatastoreError, DatastoreOptions};
 use berth_node_base::mounts;
@@ -34,7 +36,8 @@ pub(super) fn register(
             .and_then(|()| fs::File::open(&partial)?.sync_data())
             .and_then(|()| fs::rename(&partial, &record));
         if let Err(error) = written {
-            tracing::warn!(record = %record.display(), %error, "cannot record a datastore's mount");
+            tracing::warn!(record = %record.display(), %error,
+                "cannot record the datastore's mount point");
         }
     }
     Ok(datastore)

@@ -1,9 +1,11 @@
-//! Which of the configured datastores this host reaches, looked at again and again.
+//! Periodically probes the configured datastores and publishes the reachable ones.
 //!
-//! Promises: a datastore whose server is gone may hold up whoever touches it, but not a survey: each is looked
-//! at by a thread of its own. One that is slow again and again is said to be so, for the fleet puts nothing new
-//! there; what lies there is served as before. One that has not answered for long, or for some seconds while
-//! the keeper has lost its lease there, is gone to whatever is still to start.
+//! Guarantees:
+//! - Each datastore is probed on its own thread, so a hung server does not block a survey.
+//! - A datastore that is repeatedly slow is reported, so that the scheduler places nothing new
+//!   there. Its existing contents are still served.
+//! - New starts treat a datastore as unreachable if it has not responded for a long time, or for a
+//!   few seconds while the keeper has lost its lease there.
 
 use super::{Datastore, DatastoreError, DatastoreOptions, mount_point};
 use berth_model::cluster::host::DatastoreFacts;
@@ -36,7 +38,7 @@ pub struct Registrar {
     publisher: watch::Sender<Arc<Reached>>,
 }
 
-/// Outcome of one look at every datastore.
+/// The result of probing every datastore once.
 pub struct Survey {
     /// Those that are reached, slow ones too.
     pub facts: BTreeMap<DatastoreId, DatastoreFacts>,
@@ -44,7 +46,7 @@ pub struct Survey {
     pub looks: Vec<Look>,
 }
 
-/// How a configured datastore was found.
+/// The status of one configured datastore.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Look {
     pub datastore: String,
@@ -108,9 +110,10 @@ impl Registrar {
     }
 }
 
+/// The result of a successful probe.
 type Found = (Arc<Datastore>, DatastoreFacts);
 
-/// One configured datastore.
+/// The probe state of one configured datastore.
 struct Watched {
     options: DatastoreOptions,
     /// See [`mount_point`].
@@ -124,12 +127,14 @@ struct Watched {
     begun: Option<Begun>,
 }
 
+/// The error of the last failed probe.
 struct Refused {
     trouble: DatastoreTrouble,
     /// As it was logged.
     text: String,
 }
 
+/// A probe that has not returned yet.
 struct Begun {
     since: Instant,
     /// How long it took, and what was found.
@@ -191,7 +196,8 @@ impl Watched {
             let _ = tell.send((since.elapsed(), outcome));
         };
         if let Err(error) = std::thread::Builder::new().name("datastore".into()).spawn(look) {
-            tracing::warn!(datastore = self.options.name, %error, "datastore is not looked at");
+            tracing::warn!(datastore = self.options.name, %error,
+                "cannot start a thread to probe the datastore");
         }
         Begun { since, answer }
     }
@@ -208,7 +214,7 @@ impl Watched {
         match outcome {
             Ok(found) => {
                 if self.refused.take().is_some() {
-                    tracing::info!(datastore = name, "datastore is reached again");
+                    tracing::info!(datastore = name, "datastore is reachable again");
                 }
                 self.found = Some(found);
             }
@@ -216,7 +222,7 @@ impl Watched {
             Err(error) => {
                 let (trouble, text) = (error.trouble(), error.to_string());
                 if self.refused.as_ref().is_none_or(|refused| refused.text != text) {
-                    tracing::error!(datastore = name, error = text, "datastore is not reached");
+                    tracing::error!(datastore = name, error = text, "datastore is unreachable");
                     self.refused = Some(Refused { trouble, text });
                 }
             }
@@ -229,9 +235,9 @@ impl Watched {
         }
         let (datastore, seconds) = (&self.options.name, took.as_secs_f64());
         if self.pace.slow {
-            tracing::warn!(datastore, seconds, "datastore is slow; nothing new is placed there");
+            tracing::warn!(datastore, seconds, "datastore is slow; new placements avoid it");
         } else {
-            tracing::info!(datastore, seconds, "datastore is fast again");
+            tracing::info!(datastore, seconds, "datastore latency is normal again");
         }
     }
 }
@@ -251,7 +257,7 @@ fn find(
     Ok((datastore, facts))
 }
 
-/// Whether a datastore is slow, by what the last surveys found.
+/// Tracks whether recent surveys found a datastore slow.
 #[derive(Default)]
 struct Pace {
     slow: bool,

@@ -1,16 +1,19 @@
-//! What runs container VMs on a host: one trait, two implementations.
+//! The hypervisor interface: one trait with two implementations.
 //!
 //! ```text
 //!  vm::actor ──► Hypervisor::prepare ──► launch ──► RunningVm ──► guest_link, ended, power_off
 //!                       (disks)            └─ after a restart of the node: adopt ─┘
 //! ```
 //!
-//! [`qemu`] runs real machines, each in a session of its own, so that they outlive the node.
-//! [`simulated`] plays scripted ones for benchmarks, simulations and the tests of the actor.
+//! [`qemu`] runs real VMs, each in its own session so that it outlives the node. [`simulated`] runs
+//! scripted VMs for benchmarks, simulations and the actor's tests.
 //!
-//! Promises: `launch` either answers with a machine or leaves nothing running; a machine is found
-//! again by its run directory alone; `ended` answers once the machine's process is gone for certain.
-//! Does not: decide anything (that is `vm::lifecycle`) or know what the guest's messages mean.
+//! Guarantees:
+//! - `launch` either returns a VM or leaves nothing running.
+//! - A VM can be adopted from its run directory alone.
+//! - `ended` returns only when the VM's process has certainly exited.
+//!
+//! Decisions belong to `vm::lifecycle`. Guest messages are not interpreted here.
 
 mod disk;
 pub mod disk_links;
@@ -177,7 +180,7 @@ pub trait RunningVm: Mobile {
     async fn disk(&self, volume: VolumeId) -> Result<Option<Box<dyn OpenDisk>>, MonitorError>;
 }
 
-/// How a machine's process came to its end, as far as this node can tell.
+/// How a VM's process ended, as far as this node knows.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Ended {
     /// Whether the guest itself had the power switched off.
@@ -206,15 +209,15 @@ pub struct ProcessUsage {
 /// The hypervisor's monitor did not do as it was told.
 #[derive(Debug, thiserror::Error)]
 pub enum MonitorError {
-    #[error("the hypervisor did not answer within {0:?}; it may be frozen")]
+    #[error("the hypervisor did not respond within {} s; it may be frozen", .0.as_secs_f64())]
     Silent(Duration),
     #[error("the hypervisor closed its monitor connection")]
     Closed,
-    #[error("the hypervisor said something that is no answer: {0}")]
+    #[error("the hypervisor sent an invalid response: {0}")]
     Malformed(String),
     #[error("the hypervisor refused `{command}`: {reason}")]
     Refused { command: String, reason: String },
-    #[error("cannot talk to the hypervisor's monitor")]
+    #[error("the connection to the hypervisor's monitor failed")]
     Io(#[source] io::Error),
 }
 
@@ -235,29 +238,30 @@ pub enum LaunchError {
     NotStarted { last_words: String },
     #[error("disk {} {}; a container VM of an earlier epoch may still run", .0.display(), berth_model::availability::DISK_IS_LOCKED)]
     DiskInUse(PathBuf),
-    #[error("the hypervisor started but its monitor did not answer: {0}")]
+    #[error("the hypervisor started but its monitor did not respond: {0}")]
     Monitor(MonitorError),
     #[error(
-        "container VM was placed on NUMA nodes {nodes:?}, but {reason}; the facts that placed it no \
-         longer hold, start it again"
+        "container VM was placed on NUMA nodes {nodes:?}, but {reason}; the host has changed since \
+         the placement, so start the container again"
     )]
     Numa { nodes: Vec<u16>, reason: String },
     #[error(
-        "container VMs cannot be weighed against each other on this host: {reason}; start it on \
-         another host or without shares"
+        "this host cannot enforce CPU or memory shares: {reason}; start the container on another \
+         host or without shares"
     )]
     NoShares { reason: String },
     #[error(transparent)]
     Syslog(#[from] NearServer),
-    #[error("no control group for the hypervisor: {}", berth_node_base::causes::with_causes(.0))]
+    #[error("cannot create a control group for the hypervisor: {}", berth_node_base::causes::with_causes(.0))]
     Group(qemu::confinement::GroupsError),
     #[error("cannot {what} {}: {source}", path.display())]
     Io { what: &'static str, path: PathBuf, source: io::Error },
-    #[error("the disk of volume {name} is missing at {}; is its datastore complete?", path.display())]
+    #[error("the disk of volume {name} is missing at {}; check that its datastore is mounted and \
+        intact", path.display())]
     VolumeMissing { name: String, path: PathBuf },
     #[error(
-        "QEMU cannot be confined: {0}; correct that, or set `allow_unconfined = true` \
-         (`berth up --allow-unconfined`) to run it with fewer protections"
+        "QEMU cannot be confined: {0}; fix that, or set `allow_unconfined = true` (`berth up \
+         --allow-unconfined`) to run it with fewer protections"
     )]
     Unconfined(io::Error),
 }

@@ -1,7 +1,8 @@
-//! The part of an image's config document that berth needs.
+//! Parses the parts of an image config that berth needs. Pure.
 //!
-//! Promises: the id is the digest of the document to the letter; an image for another platform, or
-//! one without its layers' digests, is refused. Pure.
+//! Guarantees:
+//! - The image id is the digest of the exact document.
+//! - An image for another platform, or without layer digests, is rejected.
 
 use crate::LoadError;
 use berth_model::image::ImageConfig;
@@ -57,9 +58,9 @@ pub fn describe(document: Vec<u8>) -> Result<Described, LoadError> {
         return Err(refuse(format!("is larger than {} MiB", DOCUMENT_MAX >> 20)));
     }
     let document =
-        String::from_utf8(document).map_err(|_| refuse("is not written in UTF-8".into()))?;
+        String::from_utf8(document).map_err(|_| refuse("is not valid UTF-8".into()))?;
     let parsed: Document = serde_json::from_str(&document)
-        .map_err(|error| refuse(format!("cannot be understood: {error}")))?;
+        .map_err(|error| refuse(format!("cannot be parsed: {error}")))?;
     // Docker takes an image that states no platform for its own. Without `rootfs` it is no image.
     let stated = |field: Option<String>, ours: &str| {
         let field = field.filter(|field| !field.is_empty());
@@ -79,7 +80,7 @@ pub fn describe(document: Vec<u8>) -> Result<Described, LoadError> {
     let digest = |text: &String| {
         let hex = text.strip_prefix("sha256:").unwrap_or_default();
         hex.parse()
-            .map_err(|_| refuse(format!("names a layer `{text}`, which is no sha256 digest")))
+            .map_err(|_| refuse(format!("lists layer `{text}`, which is not a sha256 digest")))
     };
     let layers = diff_ids.iter().map(digest).collect::<Result<_, _>>()?;
     let section = parsed.config.unwrap_or_default();
@@ -157,6 +158,6 @@ mod tests {
         let bad = check(serde_json::json!({
             "architecture": "amd64", "os": "linux", "rootfs": { "diff_ids": ["sha256:zz"] },
         }));
-        assert!(bad.err().unwrap().contains("no sha256 digest"));
+        assert!(bad.err().unwrap().contains("not a sha256 digest"));
     }
 }

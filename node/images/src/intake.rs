@@ -1,8 +1,9 @@
-//! Work on bytes while they come, in a thread of its own: what comes in pieces is read there as one
-//! stream.
+//! Processes incoming chunks as one byte stream on a dedicated thread.
 //!
-//! Promises: whoever sends is held back to the pace of the work; dropped, the work ends; a stream that
-//! its sender gave up ends with an error and never as a shorter one.
+//! Guarantees:
+//! - The sender is throttled to the speed of the worker.
+//! - Dropping the handle cancels the work.
+//! - An abandoned stream ends with an error and never looks like a shorter stream.
 
 use super::watcher::CancelOnDrop;
 use super::{LoadError, Watcher};
@@ -14,7 +15,7 @@ use tokio::sync::{mpsc, oneshot};
 /// Pieces that wait for the work.
 const PIECES: usize = 4;
 
-/// Work that blocks. It has begun.
+/// A running blocking task.
 pub struct Work<T> {
     outcome: oneshot::Receiver<Result<T, LoadError>>,
     _cancelled: CancelOnDrop,
@@ -34,13 +35,13 @@ impl<T: Send + 'static> Work<T> {
             let _ = sender.send(work(&Watcher::unheard(flag)));
         };
         let begun = std::thread::Builder::new().name("image-layer".into()).spawn(run);
-        begun.map_err(|source| LoadError::Io { what: "begin to read a layer".into(), source })?;
+        begun.map_err(|source| LoadError::Io { what: "start reading a layer".into(), source })?;
         Ok(Work { outcome, _cancelled: cancelled })
     }
 
     pub async fn finish(self) -> Result<T, LoadError> {
         self.outcome.await.unwrap_or_else(|_| {
-            let source = io::Error::other("the work on it panicked");
+            let source = io::Error::other("the worker thread panicked");
             Err(LoadError::Io { what: "read a layer".into(), source })
         })
     }
@@ -52,6 +53,7 @@ pub struct Intake<T> {
     work: Work<T>,
 }
 
+/// A chunk of input, or the end of the input.
 enum Piece {
     Bytes(Vec<u8>),
     End,
@@ -83,7 +85,7 @@ impl<T: Send + 'static> Intake<T> {
     }
 }
 
-/// The bytes as the work reads them.
+/// The worker's reader for the incoming bytes.
 pub struct Feed {
     pieces: mpsc::Receiver<Piece>,
     piece: Vec<u8>,
@@ -97,7 +99,7 @@ impl Read for Feed {
             match self.pieces.blocking_recv() {
                 Some(Piece::Bytes(piece)) => (self.piece, self.read) = (piece, 0),
                 Some(Piece::End) => self.over = true,
-                None => return Err(io::Error::other("whoever sent it has left")),
+                None => return Err(io::Error::other("the sender disconnected")),
             }
         }
         let count = buffer.len().min(self.piece.len() - self.read);

@@ -1,12 +1,16 @@
-//! Layers on a datastore: each once, as it came, under the digest of what it unpacks to.
+//! Layer storage. Each layer is stored once, as received, under the digest of its uncompressed
+//! contents.
 //!
 //! ```text
-//!  archive or registry ─► take: kept, unpacked, digested, files to the disk ─► ReadLayer
-//!                               (draft)                                          │ publish
+//!  archive or registry ─► take: store, unpack, hash, write the file's data  ─► ReadLayer
+//!                               (staging)                                        │ publish
 //!                                 <datastore>/layers/<diff id>/{blob, layer.json} ◄┘
 //! ```
-//! Promises: a layer that stands there is whole and what its name says, so that an image can be saved
-//! and pushed again to the bit. Does not: say who needs it; the configs of images on the datastore do.
+//!
+//! A stored layer is complete and matches its name, so an image can be saved and pushed bit for
+//! bit.
+//!
+//! References are not tracked here. The image configs on the datastore list the layers in use.
 
 use super::base_disk::Disk;
 use super::draft::{Draft, settle};
@@ -37,7 +41,7 @@ const BUFFER: usize = 256 << 10;
 /// Bytes after which the disk is told to begin.
 const PIECE: u64 = 4 << 20;
 
-/// Kept beside the blob.
+/// Metadata stored beside the blob.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
     format: u16,
@@ -121,7 +125,7 @@ impl StoredLayer {
         let known = serde_json::to_vec(&(digest, count)).unwrap_or_default();
         // Only saves work the next time.
         if let Err(error) = fs::write(self.path.with_file_name(PACKED), known) {
-            tracing::debug!(%error, "what a layer packs to is not kept");
+            tracing::debug!(%error, "cannot cache the compressed digest of a layer");
         }
         Ok((Section::of(Arc::new(sink), count), digest))
     }
@@ -147,7 +151,7 @@ impl<W: io::Write> io::Write for Digesting<W> {
     }
 }
 
-/// How a layer is called while it is read: in errors, and in progress.
+/// The names of a layer in errors and in progress reports.
 #[derive(Clone, Debug)]
 pub struct Label {
     pub name: String,
@@ -225,7 +229,7 @@ pub fn reread(
     if damaged {
         // What comes takes the place of one without its record.
         if let Err(error) = fs::remove_file(layer.path.with_file_name(RECORD)) {
-            tracing::warn!(layer = label.name, %error, "a damaged layer stays as it is");
+            tracing::warn!(layer = label.name, %error, "cannot invalidate a damaged layer");
         }
         return Err(LoadError::LayerDamaged(layer.record.id.short()));
     }
@@ -297,7 +301,7 @@ pub fn publish(datastore: &Datastore, layers: &[Arc<ReadLayer>]) -> io::Result<(
     fresh.last_key_value().map_or(Ok(()), |(id, _)| settle(datastore, &datastore.layer(*id)))
 }
 
-/// What is in a layer.
+/// The parsed contents of a layer.
 struct Content {
     id: LayerId,
     size: Bytes,
@@ -347,7 +351,7 @@ impl Content {
     }
 }
 
-/// Writes what is read through it to the layer's blob.
+/// A reader that copies its data to the layer's blob.
 struct Keeping<R> {
     source: R,
     file: File,
@@ -363,7 +367,7 @@ impl<R: Read> Read for Keeping<R> {
         let count = self.source.read(buffer)?;
         if let Err(error) = self.file.write_all(&buffer[..count]) {
             self.failure = Some(error);
-            return Err(io::Error::other("what was read cannot be kept"));
+            return Err(io::Error::other("cannot write the layer to the datastore"));
         }
         self.hash.iter_mut().for_each(|hash| hash.update(&buffer[..count]));
         self.written += count as u64;
@@ -390,7 +394,7 @@ impl<R: Read> Read for Hashing<R> {
         self.count += count as u64;
         if self.count > self.limit {
             return Err(io::Error::other(
-                "it unpacks to more than the node's limit (`limits.archive_mib`)",
+                "the unpacked size exceeds the node's limit (`limits.archive_mib`)",
             ));
         }
         Ok(count)

@@ -1,17 +1,22 @@
-//! Archives in, base disks out.
+//! The image store: turns archives and registry pulls into layers and base disks.
 //!
 //! ```text
-//!  archive ─► archive: members ───┐                              ┌─► layers/<digest>/ ─► save, push
-//!  registry ─► pull: blobs ───────┼─► layers: kept, checked, ────┤
-//!  container, tar ─► recipe ──────┘   their files to the disk    └─► squashfs: data
+//!  archive ─► members ───────────┐                              ┌─► layers/<digest>/ ─► save, push
+//!  registry ─► blobs ────────────┼─► layers: store, verify, ────┤
+//!  commit, import ─► new layer ──┘   write file data            └─► squashfs: data
 //!            config (id), all layers ─► flatten: tree ─► squashfs: names ─► images/<id>/<format>/
 //! ```
 //!
-//! Promises: an image is on a datastore whole and checked, or not at all; its disk grows while its layers
-//! come, and lacks only their names once the last is there; an image that is there already is not made
-//! again, and nobody waits for another's download; a client that leaves stops the work. Everything that
-//! blocks runs off the actors' threads. Does not: record images in the fleet; whoever asked for the load
-//! does. `collect` deletes what the fleet does not need any more.
+//! Guarantees:
+//! - An image on a datastore is complete and verified.
+//! - The base disk is written while the layers arrive. Only the names remain to be written after
+//!   the last layer.
+//! - An existing image is not built again, and no request waits for an unrelated download.
+//! - A client that disconnects cancels its work.
+//! - Blocking work runs off the actor threads.
+//!
+//! The caller records images in the fleet. `collect` deletes the images that the fleet no longer
+//! needs.
 
 mod archive;
 mod base_disk;
@@ -67,29 +72,31 @@ use watcher::{CancelOnDrop, Watcher};
 /// Why an archive, or an image in it, was refused. The text goes to the client, causes included.
 #[derive(Debug, thiserror::Error)]
 pub enum LoadError {
-    #[error("the archive is no image archive")]
+    #[error("the file is not an image archive")]
     Archive(#[source] berth_tar::TarError),
-    #[error("the archive holds neither manifest.json nor index.json; make it with `docker save`")]
+    #[error(
+        "the archive contains neither manifest.json nor index.json; create it with `docker save`")]
     NoManifest,
-    #[error("the archive holds no image for linux/amd64")]
+    #[error("the archive contains no image for linux/amd64")]
     NoImage,
-    #[error("the archive is broken: `{0}` is named in it but missing")]
+    #[error("invalid archive: `{0}` is referenced but missing")]
     Missing(String),
-    #[error("the archive is broken: `{what}` {reason}")]
+    #[error("invalid archive: `{what}` {reason}")]
     Document { what: String, reason: String },
-    #[error("`{what}` is broken: it does not have the digest {expected}")]
+    #[error("`{what}` is corrupt: it does not have the digest {expected}")]
     Digest { what: String, expected: String },
-    #[error("the archive is broken: image {image} has {described} layers, but {found} are there")]
+    #[error(
+        "invalid archive: image {image} declares {described} layers, but the archive has {found}")]
     LayerCount { image: String, described: usize, found: usize },
-    #[error("layer `{layer}` is broken")]
+    #[error("layer `{layer}` is corrupt")]
     Layer { layer: String, source: berth_tar::TarError },
-    #[error("layer `{layer}` is refused")]
+    #[error("layer `{layer}` is invalid")]
     Tree { layer: String, source: berth_node_squashfs::tree::TreeError },
-    #[error("`{0}` is no valid image reference")]
+    #[error("`{0}` is not a valid image reference")]
     Reference(String),
     #[error("image {image} is for {platform}, but container VMs run linux/amd64")]
     Platform { image: String, platform: String },
-    #[error("{what} is damaged: it ends early or its {packing} data is wrong")]
+    #[error("{what} is damaged: truncated or invalid {packing} data")]
     Packed {
         what: String,
         packing: &'static str,
@@ -101,9 +108,9 @@ pub enum LoadError {
         Bytes(*limit)
     )]
     TooLarge { limit: u64 },
-    #[error("no space left on datastore `{datastore}`; free some, or load to another")]
+    #[error("no space left on datastore `{datastore}`; free some space or use another datastore")]
     DatastoreFull { datastore: String },
-    #[error("the image cannot be made a disk")]
+    #[error("cannot build a base disk from the image")]
     Catalog(#[from] berth_node_squashfs::CatalogError),
     #[error("layer {0} on the datastore is damaged; load or pull the image again")]
     LayerDamaged(String),
@@ -123,7 +130,7 @@ pub struct Progress {
     pub total: Bytes,
 }
 
-/// What became of an archive: the images before a failure stand.
+/// The result of loading an archive. Images loaded before a failure remain.
 #[derive(Debug)]
 pub struct Outcome {
     pub loaded: Vec<LoadedImage>,
@@ -188,7 +195,7 @@ impl Loader {
     }
 }
 
-/// An archive that is coming in, and is read meanwhile. Dropped, it is gone.
+/// An archive that is parsed while it is received. Dropping it discards the data.
 pub struct Incoming {
     loader: Loader,
     shelf: Shelf,
@@ -249,7 +256,7 @@ impl Incoming {
     }
 }
 
-/// Counted as long as it is there, however the work ends.
+/// Counts a load as active until it is dropped.
 struct Running(IntGauge);
 
 impl Running {

@@ -1,7 +1,7 @@
-//! Names, inodes and attributes of a tree, as a squashfs has them. Pure.
+//! Encodes the names, inodes and attributes of a tree as squashfs tables. Pure.
 //!
-//! Children come before their directory, since a directory says where their inodes are. Every inode is
-//! written in its long form, which has room for all that one may say.
+//! Children precede their directory, because a directory records the positions of their inodes.
+//! Every inode uses the extended form, which can hold all fields.
 
 use super::NO_INDEX;
 use super::data::Extent;
@@ -22,7 +22,7 @@ const SPACES: [(&[u8], u16); 3] = [(b"user.", 0), (b"trusted.", 1), (b"security.
 /// Why a tree cannot be a disk.
 #[derive(Debug, thiserror::Error)]
 pub enum CatalogError {
-    #[error("`{path}` belongs to user or group {id}, which Linux does not have")]
+    #[error("`{path}` has user or group id {id}, which is not valid on Linux")]
     Owner { path: String, id: u64 },
     #[error("the image's files belong to more than 65,535 users and groups")]
     Owners,

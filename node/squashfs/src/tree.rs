@@ -1,11 +1,13 @@
-//! The file system that results when layers are laid over each other, as names and inodes without
-//! data.
+//! The file tree that results from stacking layers: names and inodes, without data. Does no I/O.
 //!
-//! Promises: whiteouts and opaque marks hide what lower layers hold and never what their own layer
-//! holds, in whatever order a layer lists them; a hard link keeps naming the inode that it named
-//! when its layer was laid, also after its target was replaced; parents that are symbolic links are
-//! followed inside the image, never out of it; names are below the image's root, and one that climbs out
-//! of it with `..` is refused; what a tree takes in memory is bounded. Does no IO.
+//! Guarantees:
+//! - Whiteouts and opaque markers hide only entries of lower layers, regardless of their order
+//!   within a layer.
+//! - A hard link keeps the inode that it referred to when its layer was applied, even if the target
+//!   is replaced later.
+//! - Symbolic links in parent directories are resolved within the image.
+//! - A path that escapes the image root with `..` is rejected.
+//! - Memory use is bounded.
 
 use berth_tar::{TarEntry, TarKind};
 use std::collections::{BTreeMap, BTreeSet};
@@ -30,21 +32,21 @@ const AUFS_LINKS: &[u8] = b".wh..wh.plnk";
 /// Why layers are not a file system.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TreeError {
-    #[error("name `{0}` climbs out with `..`")]
+    #[error("path `{0}` escapes the image root with `..`")]
     Climbs(String),
-    #[error("name `{0}` is longer than 4,095 bytes or has a part longer than 255")]
+    #[error("path `{0}` is longer than 4,095 bytes or has a component longer than 255")]
     TooLong(String),
-    #[error("`{0}` lies below something that is no directory")]
+    #[error("a parent of `{0}` is not a directory")]
     BelowFile(String),
     #[error("`{0}` goes through too many symbolic links")]
     Loop(String),
-    #[error("hard link `{link}` names `{target}`, which is not there")]
+    #[error("hard link `{link}` points to `{target}`, which does not exist")]
     LinkTarget { link: String, target: String },
-    #[error("the image has more than 4,194,304 names, or they take more than 256 MiB")]
+    #[error("the image has more than 4,194,304 paths, or its paths exceed 256 MiB")]
     TooMany,
 }
 
-/// Where an inode was written: its data is read from there again.
+/// The location from which an inode's data is read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Source {
     pub layer: usize,

@@ -1,7 +1,9 @@
-//! Finds out whether a run that is to be started ever was.
+//! Checks whether a run that is to be started was started before.
 //!
-//! Promises: a run that left anything is never called fresh; what cannot be looked at cannot be
-//! started. The container VM's directory is there afterwards, so that output can be waited for.
+//! Guarantees:
+//! - A run that left any file behind is never treated as new.
+//! - A run whose files cannot be checked is not started.
+//! - The container VM's directory exists afterwards, so readers can wait for output.
 
 use super::Agent;
 use crate::vm_settings::VmSettings;
@@ -12,7 +14,7 @@ use berth_node_datastore::Reached;
 use std::io;
 use std::path::Path;
 
-/// The run that is asked about.
+/// Identifies the run to check.
 pub struct Wanted {
     pub container: ContainerId,
     pub epoch: Epoch,
@@ -20,7 +22,7 @@ pub struct Wanted {
     pub order: RunOrder,
 }
 
-/// What there is of it.
+/// The state in which the run was found.
 pub enum Look {
     /// Nothing: it never was.
     Fresh(Box<VmSettings>),
@@ -41,7 +43,8 @@ pub async fn look(reached: &Reached, run_directory: &Path, wanted: Wanted) -> Lo
     match tokio::task::spawn_blocking(move || traces(&directory, epoch)).await {
         Ok(Ok(true)) => Look::Traces(settings),
         Ok(Ok(false)) if settings.order.ran => {
-            Look::Impossible("it ran, but nothing is left of that run".to_owned())
+            Look::Impossible(
+                "the container VM was started, but the host has no record of that run".to_owned())
         }
         Ok(Ok(false)) => Look::Fresh(settings),
         Ok(Err(error)) => {
@@ -58,7 +61,8 @@ pub fn settings_of(
     wanted: Wanted,
 ) -> Result<VmSettings, String> {
     let Wanted { container, epoch, datastore, order } = wanted;
-    let reach = |id| reached.get(&id).ok_or_else(|| format!("this host does not reach {id}"));
+    let reach = |id| reached.get(&id).ok_or_else(|| format!(
+        "this host cannot reach datastore {id}"));
     Ok(VmSettings {
         container,
         epoch,

@@ -1,8 +1,9 @@
-//! Tells a cell that was restored what runs on this host.
+//! Answers the roll call: reports the runs of this host to a restored cell.
 //!
-//! Promises: every run is told before the answer counts as whole; while one cannot be told, because
-//! it is just being looked for or moved or its datastore is out of reach, the cell goes on waiting. Until it
-//! gives an assignment nothing is started or ended.
+//! Guarantees:
+//! - The answer is complete only when it includes every run. The cell waits while a run is being
+//!   checked or migrated, or its datastore is unreachable.
+//! - No run is started or stopped until the cell sends an assignment.
 
 use super::Agent;
 use crate::assignment_diff::Local;
@@ -35,7 +36,8 @@ impl Agent {
         let container = settings.container;
         let Some(datastore) = self.datastore_of(run) else {
             let (container, directory) = (container.short(), settings.directory.display());
-            tracing::error!(container, %directory, "a run cannot be told: datastore is not reached");
+            tracing::error!(container, %directory,
+                "cannot answer the roll call: a run's datastore is unreachable");
             return None;
         };
         let started_at = match *run.phase().borrow() {

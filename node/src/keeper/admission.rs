@@ -1,9 +1,13 @@
-//! The node's look for fences, between saving a run's settings and launching its machine.
+//! The node's fence check, made after saving a run's settings and before launching its VM. Blocks
+//! on datastores.
 //!
-//! The node locks the run's directory and then looks for fences; the keeper leaves a copy of each fence and then
-//! looks for locks and processes. So a fenced run is either refused here, or waited for there.
+//! The node locks the run directory and then checks for fences. The keeper writes a copy of each
+//! fence and then checks for locks and processes. A fenced run is therefore either refused by the
+//! node or awaited by the keeper.
 //!
-//! Promises: only datastores that the run needs anyway are touched; a lock ends with its node. Blocks.
+//! Guarantees:
+//! - Only datastores that the run needs anyway are accessed.
+//! - The lock is released when the node exits.
 
 use super::decide::RunId;
 use super::fences;
@@ -20,7 +24,7 @@ use std::path::{Path, PathBuf};
 /// In the host's run directory: whose it is.
 const HOST_FILE: &str = "host";
 
-/// No fence named the run. To be held until its machine is launched, or will not be.
+/// Proof that no fence lists the run. Hold it until the launch has finished or been abandoned.
 #[derive(Debug)]
 #[must_use]
 pub struct Admission {
@@ -37,7 +41,7 @@ pub async fn admit(settings: &VmSettings) -> Result<Admission, LaunchError> {
     let owned = settings.clone();
     let looked = tokio::task::spawn_blocking(move || look(&owned)).await;
     let looked = looked.unwrap_or_else(|error| Err(io::Error::other(error)));
-    looked.map_err(LaunchError::io("look for fences of", &settings.run_directory))?
+    looked.map_err(LaunchError::io("check for fences of", &settings.run_directory))?
 }
 
 /// Whether somebody holds an [`Admission`].
@@ -58,8 +62,8 @@ fn look(settings: &VmSettings) -> io::Result<Result<Admission, LaunchError>> {
         let fence = fences.iter().find(|fence| fence.runs.iter().any(|run| RunId::of(run) == id));
         if let Some(fence) = fence {
             let (container, epoch, fence) = (id.container, id.epoch, fence.number);
-            tracing::warn!(%container, %epoch, %fence, "a fenced run is not started");
-            let last_words = format!("this run is fenced on this host, by fence {fence}");
+            tracing::warn!(%container, %epoch, %fence, "refusing to start a fenced run");
+            let last_words = format!("this run is fenced on this host (fence {fence})");
             return Ok(Err(LaunchError::NotStarted { last_words }));
         }
     }

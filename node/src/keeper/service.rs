@@ -1,4 +1,4 @@
-//! The keeper's side of the link to the node, and what the two say to each other.
+//! The keeper's server for the node, and the messages between the two.
 
 use super::Event;
 use super::decide::Judgement;
@@ -32,6 +32,7 @@ pub enum FromKeeper {
     Status(Status),
 }
 
+/// The node's periodic message to the keeper.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Word {
     pub standing: Standing,
@@ -39,6 +40,7 @@ pub struct Word {
     pub lease_seconds: Option<u32>,
 }
 
+/// The keeper's status, as reported to the node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Status {
     pub judgement: Judgement,
@@ -78,7 +80,7 @@ pub(super) async fn serve(
         let stream = match listener.accept().await {
             Ok((stream, _)) => stream,
             Err(error) => {
-                tracing::warn!(%error, "keeper cannot take a connection");
+                tracing::warn!(%error, "keeper cannot accept a connection");
                 tokio::time::sleep(ACCEPT_RETRY).await;
                 continue;
             }
@@ -87,7 +89,7 @@ pub(super) async fn serve(
         actix_rt::spawn(async move {
             let _slot = slot;
             if let Err(error) = answer(stream, events, status).await {
-                tracing::warn!(error = with_causes(&error), "link of a node broke");
+                tracing::warn!(error = with_causes(&error), "connection to the node failed");
             }
         });
     }

@@ -1,8 +1,10 @@
-//! The kernel's watchdog: it resets the host when the keeper cannot keep what its leases promise.
+//! The kernel watchdog, which resets the host if the keeper cannot honour its leases.
 //!
-//! Promises: its timeout is set anew with each feeding, so that it runs out before a lease does that an executing
-//! run depends on. A device that cannot be set so is fed all the same, and makes no promise strong. Only
-//! [`Watchdog::disarm`] disarms it: a keeper that crashes has to be back within seconds.
+//! Guarantees:
+//! - Each feed sets the timeout so that it expires before any lease that an executing run depends
+//!   on.
+//! - A device whose timeout cannot be set that way is still fed, but fences stay weak.
+//! - Only [`Watchdog::disarm`] disarms it, so a crashed keeper must restart within seconds.
 
 use super::KeeperError;
 use berth_node_base::clock::{Millis, since_boot_ms};
@@ -30,6 +32,7 @@ pub(super) struct Watchdog {
     pub is_strong: bool,
 }
 
+/// A command for the watchdog thread.
 enum Order {
     ResetAt(Millis),
     Disarm,
@@ -48,7 +51,7 @@ impl Watchdog {
         let is_short = set_timeout(&device, SECONDS_SHORT).is_ok_and(|set| set <= SECONDS_SHORT);
         let is_strong = is_short && resets_in_time(&attribute(path, "identity"));
         if !is_strong {
-            tracing::warn!(device = %path.display(), "the watchdog does not promise a reset \
+            tracing::warn!(device = %path.display(), "the watchdog does not guarantee a reset \
                 within {SECONDS_SHORT} s; fences are weak");
         }
         let (orders, given) = sync_channel(4);
@@ -64,7 +67,7 @@ impl Watchdog {
     /// Blocks for as long as the device does.
     pub fn disarm(self) {
         if self.orders.send(Order::Disarm).is_err() || self.thread.join().is_err() {
-            tracing::error!("the watchdog is not disarmed");
+            tracing::error!("cannot disarm the watchdog");
         }
     }
 }
@@ -74,7 +77,7 @@ fn attend(mut device: &File, is_strong: bool, orders: &Receiver<Order>) {
     while let Ok(order) = orders.recv() {
         let Order::ResetAt(at) = order else {
             if let Err(error) = device.write_all(b"V") {
-                tracing::error!(%error, "the watchdog is not disarmed");
+                tracing::error!(%error, "cannot disarm the watchdog");
             }
             return;
         };
@@ -90,7 +93,8 @@ fn attend(mut device: &File, is_strong: bool, orders: &Receiver<Order>) {
             Some(seconds) => (fed, runs_out, starves) = (now, now + seconds * 1000, false),
             None if std::mem::replace(&mut starves, true) => {}
             None => {
-                tracing::warn!("the watchdog is not fed; it resets the host unless that changes")
+                tracing::warn!(
+                    "not feeding the watchdog; it will reset the host unless feeding resumes")
             }
         }
     }

@@ -1,8 +1,12 @@
-//! The thread that renews one lease and then looks for fences; only it waits for that datastore.
+//! The thread that renews the lease on one datastore and then reads its fences. Only this thread
+//! blocks on that datastore.
 //!
-//! Promises: a renewal counts only on the datastore that was there at first, not on a bare mount point. Where the
-//! datastore is too full for the lease it is withdrawn, which vouches as well as a renewal, for nobody can see it
-//! end. Does not: make a directory a datastore; the node does.
+//! Guarantees:
+//! - A renewal counts only on the original datastore, never on an empty mount point.
+//! - If the datastore is too full for the lease, the lease is withdrawn. That is as safe as a
+//!   renewal, because no witness can see it expire.
+//!
+//! Initialising a datastore is left to the node.
 
 use super::decide::Renewal;
 use super::{Event, KeeperError, Options, fences};
@@ -18,6 +22,7 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc::{SyncSender, sync_channel};
 use tokio::sync::mpsc;
 
+/// The state of one lease writer thread.
 struct Writer {
     options: DatastoreOptions,
     host: HostId,
@@ -62,8 +67,8 @@ pub(super) fn start(
                 let datastore = &writer.options.name;
                 // A new one is marked by the node in a moment; else the lease is soon called gone.
                 match writer.datastore {
-                    None => tracing::info!(datastore, trouble, "datastore is waited for"),
-                    Some(_) => tracing::error!(datastore, trouble, "lease was not renewed"),
+                    None => tracing::info!(datastore, trouble, "waiting for the datastore"),
+                    Some(_) => tracing::error!(datastore, trouble, "cannot renew the lease"),
                 }
             }
             writer.trouble = trouble;
@@ -83,17 +88,19 @@ impl Writer {
         if !renewal.spent.is_empty()
             && let Err(error) = fences::delete(&directory, &renewal.spent)
         {
-            tracing::debug!(datastore = datastore.name, %error, "old fences stay");
+            tracing::debug!(datastore = datastore.name, %error, "cannot delete old fences");
         }
         // Other hosts notice that it is missing; the lease is worth as much without it.
         if let Err(error) = self.lock.hold(&datastore, self.host) {
-            tracing::debug!(datastore = datastore.name, %error, "no lock is held for others to test");
+            tracing::debug!(datastore = datastore.name, %error,
+                "cannot take the lock that other hosts probe");
         }
         self.write(&datastore.lease(self.host), renewal).map_err(|error| error.to_string())?;
         let fences = look(&directory).map_err(|error| error.to_string())?;
         if self.find()?.id != datastore.id {
             return Err(
-                "it is another datastore than before; restart the keeper if it is meant to be"
+                "the path holds a different datastore than before; restart the keeper if that is \
+                 intended"
                     .to_owned(),
             );
         }
@@ -117,7 +124,8 @@ impl Writer {
         let was_full = std::mem::replace(&mut self.is_full, written.as_ref().is_err_and(is_full));
         if self.is_full && !was_full {
             let datastore = &self.options.name;
-            tracing::warn!(datastore, "no space for the lease; it is withdrawn until there is");
+            tracing::warn!(datastore,
+                "datastore is full; the lease is withdrawn until there is space");
         }
         if self.is_full { lease::withdraw(path) } else { written }
     }
@@ -135,7 +143,7 @@ impl Writer {
         }
         match fences::copy(&self.copies, fences) {
             Ok(()) => self.copied = Some(fences.to_vec()),
-            Err(error) => tracing::error!(datastore, %error, "fences cannot be shown to the node"),
+            Err(error) => tracing::error!(datastore, %error, "cannot copy fences for the node"),
         }
     }
 }

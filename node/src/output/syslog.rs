@@ -1,12 +1,16 @@
-//! Sends a run's lines to a syslog server as well.
+//! Forwards a run's output lines to a syslog server.
 //!
 //! ```text
-//! <datastore>/containers/<id>/syslog.<epoch>     how far the log beside it was sent
+//! <datastore>/containers/<id>/syslog.<epoch>     the log offset sent so far
 //! ```
-//! Promises: reads the log like any other reader, so a server that is slow or away holds nobody up, and
-//! what it missed is sent once it is back; after a restart of the node it goes on where it was, also if the
-//! run has ended; nothing goes to this host itself, or next to it, but where its operator says so. Does not:
-//! hear whether a datagram arrived.
+//!
+//! Guarantees:
+//! - The forwarder reads the log like any other reader, so a slow or unreachable server blocks
+//!   nothing. Missed lines are sent when the server returns.
+//! - Forwarding resumes at the saved offset after a node restart, even if the run has ended.
+//! - Nothing is sent to this host or a link-local address unless the operator allows it.
+//!
+//! Delivery of datagrams is not confirmed.
 
 use super::file::blocking;
 use super::{Piece, Reader, Readers, log_path};
@@ -55,7 +59,7 @@ pub async fn forward(
     let mut reader = match Reader::open_at(&directory, epoch, known, &readers).await {
         Ok(reader) => reader,
         Err(error) => {
-            tracing::error!(%error, "output does not go to syslog");
+            tracing::error!(%error, "cannot open the log to forward it to syslog");
             return;
         }
     };
@@ -72,7 +76,7 @@ pub async fn forward(
             None => break,
             Some(Ok(piece)) => piece,
             Some(Err(error)) => {
-                tracing::error!(%error, "output does not go to syslog any more");
+                tracing::error!(%error, "cannot read the log; stopped forwarding to syslog");
                 return;
             }
         };
@@ -95,8 +99,8 @@ pub async fn forward(
     sent.upto(reader.offset()).await;
 }
 
-/// How far the log was sent. Written over in place and never flushed: a host that loses its power may send a
-/// little again.
+/// The saved offset. It is overwritten in place and never synced, so a few lines may be resent
+/// after a power loss.
 struct Sent(Option<Arc<File>>);
 
 impl Sent {
@@ -113,7 +117,7 @@ impl Sent {
         match opened.await {
             Ok((file, known)) => (Sent(Some(file)), known),
             Err(error) => {
-                tracing::warn!(%error, "it is not kept how far output went to syslog");
+                tracing::warn!(%error, "cannot open the syslog offset file");
                 (Sent(None), 0)
             }
         }
@@ -124,14 +128,14 @@ impl Sent {
         // As long as before, whatever the number.
         let text = format!("{offset:020}\n");
         if let Err(error) = blocking(move || file.write_all_at(text.as_bytes(), 0)).await {
-            tracing::trace!(%error, "it is not kept how far output went to syslog");
+            tracing::trace!(%error, "cannot save the syslog offset");
         }
     }
 }
 
 type Line = (OutputStream, u64, Vec<u8>);
 
-/// Lines that have begun and not ended, one a stream.
+/// The incomplete last line of each stream.
 #[derive(Default)]
 struct Halves {
     stdout: Vec<u8>,
@@ -212,6 +216,7 @@ enum Connection {
     Stream(UnixStream),
 }
 
+/// A reconnecting sender to one syslog server.
 struct Link {
     to: Syslog,
     named: bool,
@@ -230,14 +235,15 @@ impl Link {
             self.connection = None;
             let server = &self.to.server;
             if !std::mem::replace(&mut told, true) {
-                tracing::warn!(?server, %error, "a syslog server is not reached; output waits");
+                tracing::warn!(?server, %error, "syslog server is unreachable; will retry");
             }
             let log = self.log.clone();
             if matches!(blocking(move || log.try_exists()).await, Ok(false)) {
                 self.tries = self.tries.saturating_sub(1);
             }
             if self.tries == 0 {
-                tracing::warn!(?server, "output of a removed container did not go to syslog");
+                tracing::warn!(?server,
+                    "gave up forwarding a removed container's output to syslog");
                 return false;
             }
             tokio::time::sleep(RETRY).await;

@@ -1,8 +1,10 @@
-//! The tasks behind one connection to a scheduler: they dial, read and write; the session actor
-//! thinks.
+//! The tasks that dial, read and write one connection to a scheduler. The logic is in the session
+//! actor.
 //!
-//! Promises: the actor hears of the connection's end once; when the actor drops its sender,
-//! everything is closed. Messages are read only as fast as the actor takes them.
+//! Guarantees:
+//! - The actor is notified once when the connection ends.
+//! - Dropping the actor's sender closes the connection.
+//! - Messages are read only as fast as the actor accepts them.
 
 use super::route::{FIRST_WAIT, LONGEST_WAIT};
 use super::{Heard, Session, What};
@@ -94,7 +96,9 @@ async fn open(tls: &Tls, to: SocketAddr) -> Result<Link, String> {
     match tokio::time::timeout(DIAL_TIMEOUT, opening).await {
         Ok(Ok(link)) => Ok(link),
         Ok(Err(error)) => Err(format!("scheduler at {to}: {}", with_causes(&error))),
-        Err(_) => Err(format!("scheduler at {to} did not answer within {DIAL_TIMEOUT:?}")),
+        Err(_) => {
+            Err(format!("scheduler at {to} did not respond within {} s", DIAL_TIMEOUT.as_secs()))
+        }
     }
 }
 
@@ -116,7 +120,7 @@ async fn read(mut receiver: LinkReceiver, attempt: u64, session: &Addr<Session>)
                     return "the session actor is gone".into();
                 }
             }
-            Ok(None) => return "the scheduler closed the link".into(),
+            Ok(None) => return "the scheduler closed the connection".into(),
             Err(error) => return with_causes(&error),
         }
     }
@@ -127,7 +131,7 @@ async fn write(mut sender: LinkSender, mut messages: mpsc::Receiver<FromNode>) -
         match tokio::time::timeout(WRITE_TIMEOUT, sender.send(&message)).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => return with_causes(&error),
-            Err(_) => return "the scheduler takes no messages".into(),
+            Err(_) => return "timed out sending to the scheduler".into(),
         }
     }
     // The actor has moved on; whether the other side hears a proper end changes nothing.

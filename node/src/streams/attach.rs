@@ -1,10 +1,14 @@
-//! Attaches a client to one run: its output from the log, and stdin to its process.
+//! Attaches a client to one run: streams output from the log, and stdin to the process.
 //!
-//! Promises: output is read from the file at the client's pace, and a client gets all of it or an error;
-//! one that stops reading holds up neither the process nor anybody else, one that is slow the process
-//! alone, and only when it is as far behind as a log may be long (see [`crate::output::Readers`]); stdin
-//! waits for the process; a client that leaves closes stdin where the container VM was asked to do that.
-//! Of a run that moves the client is told where to read on, and is given back what the run did not get.
+//! Guarantees:
+//! - Output is read at the client's pace, and the client gets all of it or an error.
+//! - A client that stops reading blocks neither the process nor other clients.
+//! - A slow client blocks only the process, and only when it is a full log size behind (see
+//!   [`crate::output::Readers`]).
+//! - Stdin is subject to backpressure from the process.
+//! - A disconnect closes stdin if the container VM is configured that way.
+//! - If the run migrates, the client is told where to continue, and undelivered stdin is returned
+//!   to it.
 
 use super::logs::as_output;
 use super::{Close, Surroundings, close, locate, moved, refuse, send};
@@ -107,7 +111,7 @@ async fn pump_input(
         };
         let untaken = match (heard, input) {
             (Ok(Some(ToNode::Data(data))), _) if data.len() > DATA_MAX => {
-                return Err(Close::Failed("a piece of stdin is over 256 KiB".into()));
+                return Err(Close::Failed("a stdin chunk exceeds 256 KiB".into()));
             }
             (Ok(Some(ToNode::Data(data))), Some(run)) => {
                 unless_gone(write(run, Bytes::from(data)), receiver.hung_up()).await
@@ -118,7 +122,8 @@ async fn pump_input(
                 unless_gone(run.close_stdin(), receiver.hung_up()).await.map(|_| None)
             }
             (Ok(Some(ToNode::Data(_) | ToNode::Eof)), None) => Some(None),
-            (Ok(Some(ToNode::Request(_))), _) => return Err(Close::Failed("asked twice".into())),
+            (Ok(Some(ToNode::Request(_))), _) => return Err(Close::Failed(
+                "unexpected second request on the stream".into())),
             (Ok(None) | Err(_), _) => None,
         };
         match untaken {
@@ -142,7 +147,7 @@ async fn write(run: &VmHandle, mut rest: Bytes) -> Option<Vec<u8>> {
         if let Err(error) = run.write_stdin(rest.slice(..count)).await {
             // A process that has closed its stdin, or is over, takes no more; that is no failure of
             // the stream, whose output goes on to its end.
-            tracing::debug!(error = with_causes(&error), "stdin was not taken");
+            tracing::debug!(error = with_causes(&error), "cannot write to stdin");
             return run.went_to().await.map(|_| rest.to_vec());
         }
         rest = rest.slice(count..);
@@ -172,6 +177,6 @@ async fn shut(run: &VmHandle) {
     // What others left there may be in the way for as long as the process takes nothing.
     let closing = unless_gone(run.close_stdin(), std::future::ready(()));
     if let Some(Err(error)) = closing.await {
-        tracing::debug!(error = with_causes(&error), "stdin was not closed");
+        tracing::debug!(error = with_causes(&error), "cannot close stdin");
     }
 }

@@ -1,7 +1,9 @@
-//! Loads an archive of images that a client sends.
+//! Loads an image archive sent by a client.
 //!
-//! Promises: the archive is taken in as fast as the disk takes it; each image is told as soon as it is
-//! made, also when a later one of the archive fails; a client that leaves stops the work.
+//! Guarantees:
+//! - The archive is received at the speed of the disk.
+//! - Each image is reported as soon as it is built, even if a later image fails.
+//! - A client that disconnects cancels the load.
 
 use super::{Close, Surroundings, close, reach, refuse, send};
 use berth_model::stream::{DATA_MAX, FromNode, LoadedImage, StreamRefusal, ToNode};
@@ -54,10 +56,11 @@ async fn take(
                     .map_err(|error| Close::Failed(with_causes(&error)))?;
             }
             Some(ToNode::Data(_)) => {
-                return Err(Close::Failed("a piece of the archive is over 256 KiB".into()));
+                return Err(Close::Failed("an archive chunk exceeds 256 KiB".into()));
             }
             Some(ToNode::Eof) => return Ok(incoming),
-            Some(ToNode::Request(_)) => return Err(Close::Failed("asked twice".into())),
+            Some(ToNode::Request(_)) => return Err(Close::Failed(
+                "unexpected second request on the stream".into())),
             None => return Err(Close::Gone),
         }
     }

@@ -1,6 +1,5 @@
-//! What schedulers ask about the volumes in a folder of a datastore: how much their disks take there, that
-//! one is deleted, which there are, and that a job is done; which backups there are; and whether an NFS server
-//! answers.
+//! Volume requests from schedulers: measure, delete or list the volumes in a datastore folder, run
+//! a job, list backups, and check an NFS server.
 
 use super::{Close, Surroundings, close, disk_use, reach, refuse, send};
 use crate::streams::volume_jobs::{self, blocking};
@@ -116,7 +115,7 @@ async fn work(
     };
     let end = match report {
         Some(report) => output(&mut sender, &codec::encode(&report)).await,
-        None => Err(Close::Failed("the job is to be asked for again".to_owned())),
+        None => Err(Close::Failed("the job must be retried".to_owned())),
     };
     close(sender, end.map_or_else(|end| end, |()| Close::End)).await;
 }
@@ -139,12 +138,14 @@ async fn find(
             Ok(mut snapshots) => {
                 let left_out = volume_jobs::keep_known(&mut snapshots);
                 if left_out > 0 {
-                    tracing::warn!(volume = %volume.id, left_out, "some snapshots are left out");
+                    tracing::warn!(volume = %volume.id, left_out,
+                        "omitting some snapshots of a volume");
                 }
                 volume.snapshots = snapshots;
             }
             // The volume's next job tells them.
-            Err(error) => tracing::warn!(volume = %volume.id, %error, "snapshots are left out"),
+            Err(error) => tracing::warn!(volume = %volume.id, %error,
+                "cannot list the snapshots of a volume"),
         }
     }
     Ok(codec::encode(&found))

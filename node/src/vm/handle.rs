@@ -1,8 +1,8 @@
-//! What the rest of the node holds of a container VM.
+//! The handle through which the rest of the node controls a container VM.
 //!
-//! Orders (stop, kill) are wishes: the newest stands, none is lost, repeating one is harmless. Requests go
-//! to the guest link and wait where it is full. When the last handle is dropped the actor lets go of
-//! a run that has not come to its end: the machine runs on and can be adopted.
+//! Orders (stop, kill) are desired state: the newest wins, none is lost, and repeating one is
+//! harmless. Requests go to the guest link and wait while it is full. When the last handle is
+//! dropped, the actor releases an unfinished run. Its VM keeps running and can be adopted.
 
 use super::VmFacts;
 use super::guest_link::{Request, Stdin};
@@ -24,7 +24,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 /// An agent that lives answers within milliseconds.
 const ANSWER_LIMIT: Duration = Duration::from_secs(10);
 
-/// What a run is doing.
+/// The current phase of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Phase {
     /// What an earlier node left is looked for.
@@ -61,25 +61,25 @@ impl Phase {
 /// A request that a container VM cannot serve.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum VmError {
-    #[error("container VM does not run yet")]
+    #[error("container VM has not started yet")]
     NotRunning,
     #[error("container VM has ended")]
     Ended,
-    #[error("container VM has moved to another host meanwhile; try again")]
+    #[error("container VM has moved to another host; try again")]
     Moved,
     #[error("container VM was started without stdin")]
     NoStdin,
-    #[error("guest agent did not answer in time")]
+    #[error("guest agent did not respond in time")]
     Silent,
-    #[error("guest cannot hold back what is written to the volume")]
+    #[error("guest cannot freeze the volume's file system")]
     NotFrozen,
     #[error(
-        "guest did not finish writing to the volume within a minute; try again when it writes less"
+        "guest did not flush the volume within a minute; try again when the container writes less"
     )]
     StillWrites,
 }
 
-/// The newest wishes.
+/// The latest orders for a run.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Wishes {
     /// Others than it was started with.
@@ -238,7 +238,7 @@ impl VmHandle {
     /// Tells the cell something of it.
     pub async fn tell(&self, fact: Fact) {
         if self.facts.send(fact).await.is_err() {
-            tracing::debug!("nobody listens to facts any more");
+            tracing::debug!("dropped a fact because the agent has stopped");
         }
     }
 

@@ -1,19 +1,21 @@
-//! What is kept of a run.
+//! The files that record a run.
 //!
 //! ```text
-//! <run>/<id>/<epoch>/settings.json      what to run, before anything is started
-//! <run>/<id>/<epoch>/started.json       when its process started
-//! <run>/<id>/<epoch>/migration.json     this host's part in its last migration, before anything is done for that
-//! <run>/<id>/<epoch>/shape.json         its machine, if that came from another host
-//! <run>/<id>/<epoch>/base               a link to the base disk of that machine
-//! <datastore>/containers/<id>/base.squashfs          that disk, if it came along; until the next run
-//! <datastore>/containers/<id>/exit.<epoch>.json      how it ended, before that is told
+//! <run>/<id>/<epoch>/settings.json     what to run; written before anything starts
+//! <run>/<id>/<epoch>/started.json      the start time of the process
+//! <run>/<id>/<epoch>/migration.json    this host's role in the last migration; written first
+//! <run>/<id>/<epoch>/shape.json        the shape of a VM that came from another host
+//! <run>/<id>/<epoch>/base              a link to that VM's base disk
+//! <datastore>/containers/<id>/base.squashfs        that disk, if it migrated; until the next run
+//! <datastore>/containers/<id>/exit.<epoch>.json    the exit status; written before it is reported
 //! ```
-//! Those of the run directory vanish with a boot of the machine, as what they tell of does.
 //!
-//! Promises: files appear whole or not at all; an exit that must outlast a loss of power is on the disk when
-//! [`record_exit`] answers; a
-//! file of a newer format is an error.
+//! The run directory disappears when the host reboots, as do the VMs that it describes.
+//!
+//! Guarantees:
+//! - Files appear atomically.
+//! - An exit status that must survive a power loss is durable when [`record_exit`] returns.
+//! - A file in a newer format is an error.
 
 use super::lifecycle::{Kind, Verdict};
 use super::migration::Part;
@@ -78,7 +80,8 @@ pub async fn saved_settings(run: &Path) -> io::Result<Vec<VmSettings>> {
                     // A node died before anything was started.
                     Ok(None) => {}
                     Err(error) => {
-                        tracing::error!(path = %path.display(), %error, "cannot read what ran here");
+                        tracing::error!(path = %path.display(), %error,
+                            "cannot read a run's settings");
                     }
                 }
             }
@@ -95,7 +98,7 @@ pub(super) fn save_started(run_directory: &Path, started_at: Timestamp) -> io::R
 pub(super) fn started_at(run_directory: &Path) -> Option<Timestamp> {
     let path = run_directory.join(STARTED_FILE);
     let started: Option<Started> = FORMAT.read(&path).unwrap_or_else(|error| {
-        tracing::warn!(path = %path.display(), %error, "cannot read when the process started");
+        tracing::warn!(path = %path.display(), %error, "cannot read the process start time");
         None
     });
     started.map(|started| started.started_at)
@@ -108,7 +111,7 @@ pub(super) fn save_part(run_directory: &Path, part: &Part) -> io::Result<()> {
 pub(super) fn part(run_directory: &Path) -> Option<Part> {
     let path = run_directory.join(MIGRATION_FILE);
     FORMAT.read(&path).unwrap_or_else(|error| {
-        tracing::error!(path = %path.display(), %error, "cannot read of a run's last migration");
+        tracing::error!(path = %path.display(), %error, "cannot read a run's migration record");
         None
     })
 }
@@ -150,7 +153,7 @@ pub(super) fn end_in_log(log: &Path) -> Option<(Exit, Timestamp)> {
         Ok(record) => record?,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return None,
         Err(error) => {
-            tracing::warn!(log = %log.display(), %error, "cannot read how a run ended");
+            tracing::warn!(log = %log.display(), %error, "cannot read a run's exit status");
             return None;
         }
     };

@@ -1,4 +1,4 @@
-//! What hypervisor, agent and records say, in the words of the lifecycle.
+//! Converts input from the hypervisor, the guest agent and the records into lifecycle events.
 
 use super::handle::Phase;
 use super::lifecycle::{Agent, Left, State};
@@ -14,7 +14,8 @@ use std::sync::Arc;
 /// Docker's code for a container that did not start for another reason than its program.
 const NOT_STARTED: i32 = 128;
 
-/// What an earlier node left, its machine if that lives, and when its process started if that is known.
+/// The state that a previous node process left, its VM if still alive, and the process start time
+/// if known.
 pub(super) type Found = (Left, Option<Arc<dyn RunningVm>>, Option<Timestamp>);
 
 pub(super) async fn look_for_left(
@@ -24,7 +25,7 @@ pub(super) async fn look_for_left(
 ) -> Result<Found, LaunchError> {
     let recorded = super::recorded_exit(&settings.directory, settings.epoch)
         .await
-        .map_err(LaunchError::io("look into", &settings.directory))?;
+        .map_err(LaunchError::io("inspect", &settings.directory))?;
     if let Some(recorded) = recorded {
         return Ok((Left::Recorded(recorded.verdict), None, recorded.started_at));
     }
@@ -32,7 +33,7 @@ pub(super) async fn look_for_left(
     if let Some(machine) = hypervisor.adopt(&settings.run_directory, &plan.name()).await? {
         return Ok((Left::Machine { started_at }, Some(machine), started_at));
     }
-    let launched = plan.log.try_exists().map_err(LaunchError::io("look at", &plan.log))?
+    let launched = plan.log.try_exists().map_err(LaunchError::io("access", &plan.log))?
         || started_at.is_some();
     Ok((Left::Nothing { launched }, None, started_at))
 }

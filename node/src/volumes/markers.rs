@@ -10,6 +10,7 @@ use std::path::Path;
 
 pub const MOVED_FILE: &str = "moved.json";
 
+/// The contents of `moved.json`.
 #[derive(Serialize, Deserialize)]
 pub struct Moved {
     pub to: DatastoreId,
@@ -29,6 +30,7 @@ pub fn is_whole(directory: &Path) -> io::Result<bool> {
 
 pub const BEGUN_FILE: &str = "reverting.json";
 
+/// The contents of `reverting.json`.
 #[derive(Serialize, Deserialize)]
 pub struct Begun {
     pub snapshot: String,
@@ -48,6 +50,7 @@ pub fn begun(directory: &Path) -> io::Result<Option<Begun>> {
 
 pub fn half(snapshot: &str) -> String {
     format!(
-        "it is half way back to its snapshot {snapshot}; restore it again, from any snapshot or backup"
+        "the revert to snapshot {snapshot} is incomplete; restore the volume again from any \
+         snapshot or backup"
     )
 }

@@ -1,20 +1,24 @@
-//! Volumes on datastores: where the disks of a run lie, and whose they are.
+//! Volumes on datastores: the location and ownership of a run's disks. Blocks on datastores.
 //!
 //! ```text
-//! <datastore>/volumes/<folder>/<volume id>/volume.json    what it is, written before it has a disk
-//!                                          volume.qcow2   its disk, made by the hypervisor
-//!                                          owner.json     who wrote it last, and under which epoch of it
-//!                                          moved.json     where it is now, see `markers`
-//!                                          leaving        where a migration copied it, see `twins`
-//!                                          reverting.json it is half way back to a snapshot, see `work`
-//!                              <volume id>.lock            whose turn it is, see `turn`
+//! <datastore>/volumes/<folder>/
+//!     <volume id>/volume.json      the description, written before the disk exists
+//!                 volume.qcow2     the disk, created by the hypervisor
+//!                 owner.json       the last writer, and its volume epoch
+//!                 moved.json       the new location, see `moving`
+//!                 leaving          the target of a storage migration, see `twins`
+//!                 reverting.json   a revert to a snapshot is incomplete, see `work`
+//!     <volume id>.lock             the job lock, see `turn`
 //! ```
 //!
-//! Promises: what was written under a higher epoch is neither mounted nor deleted, nor is anything
-//! mounted that is half way back to a snapshot; such a directory can be moved or copied as it is,
-//! and tells another cell all that it needs to adopt the volume. Does not: keep two machines from
-//! one disk at once. That does its image lock, which is held when an owner is written. Blocks on
-//! datastores.
+//! Guarantees:
+//! - A volume written under a higher epoch is neither mounted nor deleted.
+//! - A partly reverted volume is not mounted.
+//! - A volume directory can be moved or copied as it is, and contains all that another cell needs
+//!   to adopt it.
+//!
+//! The disk's image lock, not this module, keeps two VMs from opening one disk. That lock is held
+//! when the owner is written.
 
 pub mod job_client;
 pub mod backups;
@@ -42,12 +46,13 @@ pub(crate) const FORMAT: JsonFormat = JsonFormat(1);
 pub(crate) const DESCRIPTION_FILE: &str = "volume.json";
 pub(crate) const OWNER_FILE: &str = "owner.json";
 
+/// The contents of `volume.json`.
 #[derive(Serialize, Deserialize)]
 struct Description {
     volume: Volume,
 }
 
-/// Nobody decides by the container; it is for people.
+/// The contents of `owner.json`. The container is informational only.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Owner {
     volume_epoch: Epoch,
@@ -63,11 +68,12 @@ pub fn disks(reached: &Reached, spec: &ContainerSpec) -> Result<Vec<VolumeDisk>,
         let Mount::Volume(VolumeMount { volume: id, read_only, found, .. }) = mount else {
             continue;
         };
-        let volume = *found.ok_or_else(|| format!("the cell does not know {id}"))?;
+        let volume = *found.ok_or_else(|| format!("the cell has no volume {id}"))?;
         let VolumePlace::Disk { datastore, folder } = &volume.place else { continue };
         let Some(reached) = reached.get(datastore) else {
             let name = &volume.name;
-            return Err(format!("this host does not reach {datastore}, where volume {name} is"));
+            return Err(format!(
+                "this host cannot reach datastore {datastore}, which holds volume {name}"));
         };
         let directory = reached.volume(folder, id);
         let disk = disks.entry(id).or_insert(VolumeDisk { volume, directory, writes: false });
@@ -79,7 +85,7 @@ pub fn disks(reached: &Reached, spec: &ContainerSpec) -> Result<Vec<VolumeDisk>,
 /// Writes each `volume.json` that is not there. Where there should be a disk already, nothing is made.
 pub fn describe(disks: &[VolumeDisk]) -> Result<(), LaunchError> {
     for disk in disks.iter().filter(|disk| disk.volume.state == VolumeState::Planned) {
-        begin(disk).map_err(LaunchError::io("describe the volume in", &disk.directory))?;
+        begin(disk).map_err(LaunchError::io("write the volume description in", &disk.directory))?;
     }
     Ok(())
 }
@@ -113,7 +119,7 @@ pub fn claim(disks: &[VolumeDisk], container: ContainerId, epoch: Epoch) -> Resu
         refuse_later(&disk.directory, *volume_epoch).map_err(failed)?;
         markers::refuse_half(&disk.directory).map_err(failed)?;
         if markers::moved_to(&disk.directory).map_err(failed)?.is_some() {
-            return Err(format!("volume {name} was moved a moment ago; start it again"));
+            return Err(format!("volume {name} was just moved; start the container again"));
         }
         if disk.writes {
             let owner = Owner { volume_epoch: *volume_epoch, container, epoch };
@@ -132,7 +138,7 @@ pub fn remove(
 ) -> io::Result<Option<PathBuf>> {
     // An attempt at its last job that nobody wants any more may not have heard of that.
     let turn = Turn::take(datastore, folder, id)?;
-    let turn = turn.ok_or_else(|| io::Error::other("a job of it still goes on"))?;
+    let turn = turn.ok_or_else(|| io::Error::other("a job on the volume is still running"))?;
     let directory = datastore.volume(folder, id);
     refuse_later(&directory, epoch)?;
     let grave = datastore.throw_away(&directory)?;
@@ -172,8 +178,8 @@ pub(crate) fn refuse_later(directory: &Path, epoch: Epoch) -> io::Result<()> {
     match owner(directory)?.filter(|owner| owner.volume_epoch > epoch) {
         None => Ok(()),
         Some(Owner { volume_epoch, container, .. }) => Err(io::Error::other(format!(
-            "its disk was written under epoch {} since, by container {}, and this is epoch {}; does \
-             another cell have it?",
+            "the disk was written under the later epoch {} by container {}, but this is epoch {}; \
+             check whether another cell uses the volume",
             volume_epoch.0,
             container.short(),
             epoch.0
@@ -205,7 +211,8 @@ pub fn find(datastore: &Datastore, folder: &str) -> io::Result<Vec<Volume>> {
             Ok(volume) => volumes.extend(volume),
             Err(error) => {
                 let datastore = &datastore.name;
-                tracing::warn!(datastore, folder, volume = %id, %error, "a volume is left out");
+                tracing::warn!(datastore, folder, volume = %id, %error,
+                    "skipping an unreadable volume");
             }
         }
     }
@@ -227,7 +234,7 @@ fn look_at(datastore: &Datastore, folder: &str, id: VolumeId) -> io::Result<Opti
         disk => disk?,
     };
     if !disk.stands_alone {
-        return Err(io::Error::other("its disk stands on another, which is not here"));
+        return Err(io::Error::other("the disk depends on a backing file"));
     }
     let epoch = owner(&directory)?.map_or(volume.epoch, |owner| owner.volume_epoch);
     let place = VolumePlace::Disk { datastore: datastore.id, folder: folder.to_owned() };

@@ -1,12 +1,15 @@
-//! The witness: reads the leases of hosts that the leader does not hear, and writes fences for them.
+//! The witness: reads the leases of unresponsive hosts for the leader, and writes fences for them.
 //!
 //! ```text
-//!  leader ─ Watch ─► one thread a lease: write the fence, read the lease ─► judge ─ Sightings ─► leader
+//!  leader ─ Watch ─► thread per lease: write fence, read lease ─► judge ─ Sightings ─► leader
 //! ```
 //!
-//! Promises: a fence that is told was on the datastore before the reading that is told with it; a datastore that
-//! hangs holds up one thread for each lease, and nothing else; what was seen of a lease is kept for as long as it
-//! is watched, whatever its fence. Does not: decide anything; the leader does.
+//! Guarantees:
+//! - A reported fence was on the datastore before the lease reading reported with it.
+//! - A hung datastore blocks one thread per lease and nothing else.
+//! - The history of a lease is kept while it is watched, even if its fence changes.
+//!
+//! The leader makes all decisions.
 
 pub mod judge;
 
@@ -69,7 +72,8 @@ pub async fn run(
         if is_due && (sightings.is_empty() || tell(sightings.clone())) {
             for new in sightings.iter().filter(|sighting| !told.contains(*sighting)) {
                 let Sighting { host, datastore, lease, fence, obeyed } = new;
-                tracing::info!(%host, %datastore, ?lease, ?fence, obeyed, "lease of another host");
+                tracing::info!(%host, %datastore, ?lease, ?fence, obeyed,
+                    "observed another host's lease");
             }
             (told, told_at) = (sightings, now);
         }
@@ -82,7 +86,8 @@ struct Witness {
     metrics: FencingMetrics,
 }
 
-/// One lease. It stays while its thread hangs, so that there never is a second one for it.
+/// One watched lease. The entry stays while its thread hangs, so a lease never gets a second
+/// thread.
 struct Followed {
     /// `None` once the leader has lost interest.
     watched: Option<Watched>,
@@ -97,11 +102,13 @@ struct Followed {
     trouble: Option<String>,
 }
 
+/// A request to a lease's thread.
 struct Errand {
     datastore: Arc<Datastore>,
     fence: Option<Fence>,
 }
 
+/// The response of a lease's thread.
 struct Answer {
     key: Key,
     written: Option<FenceNumber>,
@@ -139,14 +146,14 @@ impl Witness {
         let Some(lease) = self.leases.get_mut(&answer.key) else { return };
         let (host, datastore) = answer.key;
         if let Some(fence) = answer.written {
-            tracing::warn!(%host, %datastore, %fence, "fence is written");
+            tracing::warn!(%host, %datastore, %fence, "fence written");
             self.metrics.fences_written.inc();
             lease.written = Some(fence);
         }
         if let Some(trouble) = &answer.trouble {
             self.metrics.witness_failures.inc();
             if lease.trouble.as_ref() != Some(trouble) {
-                tracing::error!(%host, %datastore, trouble, "cannot bear witness");
+                tracing::error!(%host, %datastore, trouble, "cannot act as witness");
             }
         }
         lease.judge.read(answer.began, answer.ended, lease.written, answer.reading);
@@ -197,7 +204,8 @@ fn start(key: Key, answers: mpsc::Sender<Answer>) -> Option<SyncSender<Errand>> 
         }
     };
     let started = std::thread::Builder::new().name("witness".to_owned()).spawn(work);
-    started.inspect_err(|error| tracing::error!(%error, "no thread to read a lease")).ok()?;
+    started.inspect_err(|error| tracing::error!(%error,
+        "cannot start a thread to read a lease")).ok()?;
     Some(errands)
 }
 
@@ -206,12 +214,12 @@ fn look(key: Key, Errand { datastore, fence }: &Errand) -> Answer {
     if let Some(fence) = fence {
         match fences::write(&fences::directory(&datastore.path, host), fence) {
             Ok(()) => written = Some(fence.number),
-            Err(error) => trouble = Some(format!("fence {} is not written: {error}", fence.number)),
+            Err(error) => trouble = Some(format!("cannot write fence {}: {error}", fence.number)),
         }
     }
     let began = since_boot_ms();
     let lease = lease::read(&datastore.lease(host)).unwrap_or_else(|error| {
-        trouble = Some(format!("lease cannot be read: {error}"));
+        trouble = Some(format!("cannot read the lease: {error}"));
         None
     });
     let reading = lease.filter(|lease| lease.host == host).map(|lease| Reading {

@@ -1,7 +1,7 @@
-//! The switch's state, and the same on disk: the newest configuration, whole or the one before.
+//! The switch's current state and its copy on disk, which is replaced atomically.
 //!
-//! It is written once it is in use, at most once a second, and not forced to the disk: it must
-//! outlive this process, and no machine outlives the host's power.
+//! A state is written after it takes effect, at most once a second, and is not synced. It only has
+//! to survive a restart of the switch, because no VM survives a power loss.
 
 use super::state::{Change, Configuration, NetworkState};
 use berth_wire::codec;
@@ -20,6 +20,7 @@ const VERSION: u16 = 2;
 /// Between two writes: a state may have megabytes, and changes with each container of a cluster.
 const PERIOD: Duration = Duration::from_secs(1);
 
+/// The current state and its file.
 pub struct Kept {
     directory: PathBuf,
     held: watch::Sender<Configuration>,
@@ -46,7 +47,8 @@ impl Kept {
         let Configuration { generation, state } = self.held();
         if change.since != generation || change.generation <= generation {
             let (since, offered, held) = (change.since.0, change.generation.0, generation.0);
-            return Err(format!("generation {offered} follows {since}, and {held} is in use"));
+            return Err(format!(
+                "generation {offered} is based on {since}, but the current generation is {held}"));
         }
         let generation = change.generation;
         let mut next = NetworkState::clone(&state);
@@ -65,7 +67,8 @@ impl Kept {
                 let stored = tokio::task::spawn_blocking(move || store(&directory, &configuration));
                 let stored = stored.await.unwrap_or_else(|panic| Err(io::Error::other(panic)));
                 if let Err(error) = stored {
-                    tracing::warn!(%error, "a restart of the switch will miss its last state");
+                    tracing::warn!(%error,
+                        "cannot save the switch state; a restart would lose the latest changes");
                 }
                 // Cut short at the end, when what came meanwhile is written.
                 let mut over = held.clone();

@@ -1,4 +1,4 @@
-//! The node's side of the link to the switch: sees that it holds the host's network state.
+//! The node's client for the switch, which keeps the switch's network state up to date.
 
 use super::{Configuration, FromSwitch, Introduction, NetworkState, ToSwitch, hello, socket};
 use berth_metrics::node::NodeMetrics;
@@ -21,17 +21,17 @@ const LEASE_PERIOD: Duration = Duration::from_millis(200);
 /// A switch that says nothing for so long is stuck.
 const ANSWER_LIMIT: Duration = Duration::from_secs(5);
 
-/// An address of a server of the building.
+/// An address leased from a DHCP server on an external network.
 pub type Lease = (Ipv4Addr, GuestLease);
 
-/// For the lease of a machine's NIC. It is over when nobody waits for the answer any more.
+/// A request for a DHCP lease for one NIC. It is cancelled when its receiver is dropped.
 pub struct Wish {
     pub word: String,
     pub slot: u8,
     pub answer: oneshot::Sender<Lease>,
 }
 
-/// What the switch was last seen to do.
+/// The last observed status of the switch.
 #[derive(Clone, Default)]
 pub struct Seen {
     /// `None` until the switch was reached once.
@@ -47,6 +47,7 @@ impl Seen {
     }
 }
 
+/// The state of the node's connection to the switch.
 struct Attendant {
     wanted: watch::Receiver<Option<Arc<NetworkState>>>,
     seen: watch::Sender<Seen>,
@@ -78,7 +79,7 @@ pub async fn attend(
         attendant.metrics.switch_connected.set(0);
         attendant.seen.send_if_modified(|seen| seen.introduction.take().is_some());
         if attendant.missed.as_ref() != Some(&error) {
-            tracing::warn!(error, "no switch");
+            tracing::warn!(error, "cannot connect to the switch");
             attendant.missed = Some(error);
         }
     }
@@ -95,7 +96,7 @@ impl Attendant {
 
     async fn converse(&mut self, path: &Path, clock: &mut Interval) -> Result<(), ControlError> {
         let mut link = ControlLink::connect(path, &hello()).await?;
-        tracing::info!("switch is there");
+        tracing::info!("connected to the switch");
         self.metrics.switch_connected.set(1);
         self.missed = None;
         self.take(link.ask(&ToSwitch::Introduce).await?);
@@ -134,7 +135,7 @@ impl Attendant {
             generation = change.generation;
             match link.ask(&ToSwitch::Change(Box::new(change))).await? {
                 FromSwitch::Refused { reason } => {
-                    tracing::warn!(reason, "switch refuses its state");
+                    tracing::warn!(reason, "the switch rejected the network state");
                     return Ok(None);
                 }
                 answer @ (FromSwitch::Kept { .. }
@@ -165,7 +166,7 @@ impl Attendant {
                 }
             }
             let next = tokio::time::timeout(ANSWER_LIMIT, link.receive()).await;
-            let next = next.map_err(|_| ControlError::TimedOut("tell all of its state"))?;
+            let next = next.map_err(|_| ControlError::TimedOut("send its full state"))?;
             answer = next?.ok_or(ControlError::ClosedEarly)?;
         };
         self.show(generation);
@@ -207,7 +208,8 @@ impl Attendant {
                 self.metrics.switch_kernel_networks.set(whole(counts.kernel_networks));
                 self.metrics.switch_leases.set(whole(counts.leases));
             }
-            FromSwitch::Refused { reason } => tracing::warn!(reason, "switch does not answer"),
+            FromSwitch::Refused { reason } => tracing::warn!(reason,
+                "the switch rejected a request"),
             FromSwitch::Reached(introduction) => {
                 self.seen.send_modify(|seen| seen.introduction = Some(introduction));
             }

@@ -1,11 +1,14 @@
-//! The driver that needs no rights: a datagram socket for each end of a cable.
+//! The unprivileged driver: one pair of datagram sockets per VM.
 //!
 //! ```text
-//! machine ── <word>.vm ◄─► <word>.switch ── this process
+//! VM ── <id>.vm ◄─► <id>.switch ── this process
 //! ```
-//! Promises: a machine that takes nothing loses its own frames and holds up nobody; a cable is
-//! served for as long as it is in the state, whoever else is there. A NIC that may send or get only
-//! so much waits, and the machine's others with it: they have one cable.
+//!
+//! Guarantees:
+//! - A VM that does not read loses its own frames and blocks no other VM.
+//! - A socket is served for as long as it is in the network state, regardless of other VMs.
+//!
+//! A rate-limited NIC also delays the other NICs of its VM, because they share the socket.
 
 use super::driver::Driver;
 use super::fabric::rate::Buckets;
@@ -29,6 +32,7 @@ const FRAME_MAX: usize = 4096;
 /// Frames that wait for one machine: the kernel holds few, and a burst of TCP is longer.
 const WAITING_MAX: usize = 512;
 
+/// The driver that uses datagram sockets.
 pub struct Sockets {
     /// Where they lie.
     directory: PathBuf,
@@ -39,7 +43,7 @@ pub struct Sockets {
     plugs: Mutex<BTreeMap<String, Plug>>,
 }
 
-/// A cable that is served.
+/// A NIC socket that is being served.
 struct Plug {
     outgoing: mpsc::Sender<Vec<u8>>,
     serving: Task,
@@ -104,7 +108,7 @@ impl Driver for Sockets {
             }
             match self.plug(word) {
                 Ok(plug) => drop(plugs.insert(word.clone(), plug)),
-                Err(error) => tracing::warn!(%error, cable = word, "cable cannot be served"),
+                Err(error) => tracing::warn!(%error, cable = word, "cannot bind a NIC socket"),
             }
         }
     }
@@ -152,7 +156,7 @@ async fn read(socket: &UnixDatagram, word: &str, wires: &Weak<Wires>) {
             }
             Ok(_) => wires.lose(Lost::Unplugged),
             Err(error) => {
-                tracing::warn!(%error, cable = word, "cable broke");
+                tracing::warn!(%error, cable = word, "cannot read from a NIC socket");
                 return;
             }
         }
@@ -179,7 +183,8 @@ async fn write(
                 wires.upgrade().iter().for_each(|wires| wires.lose(Lost::Refused));
                 if !std::mem::replace(&mut is_told, true) {
                     let cable = word;
-                    tracing::warn!(cable, "machine is deaf; run the switch as the node's user");
+                    tracing::warn!(cable,
+                        "cannot send frames to the VM; run the switch as the node's user");
                 }
             }
             // One that is not there yet, or no longer, misses it.

@@ -1,11 +1,17 @@
-//! Reads a tar stream entry by entry, as Go's `archive/tar` does: v7, ustar, star, GNU long names and
-//! sparse files, PAX records with binary values.
+//! A streaming tar reader that behaves like Go's `archive/tar`. It reads v7, ustar, star, GNU long
+//! names and sparse files, and PAX records with binary values.
 //!
-//! Promises: a stream that is damaged, or cut within a header or data, is an error; names and attributes
-//! are the bytes that stand there; memory is bounded whatever headers claim; a file with holes reads as one
-//! with zeros. Does not: heed global headers, as Docker does not; look at names (absolute paths and `..`
-//! are for whoever lays files out). The `tar` crate is not used because it cuts attribute values at line
-//! ends, which file capabilities contain, and refuses headers that Docker accepts.
+//! Guarantees:
+//! - A stream that is damaged, or truncated within a header or data, is an error.
+//! - Names and attributes are returned byte for byte.
+//! - Memory use is bounded, whatever the headers claim.
+//! - Holes in a sparse file read as zeros.
+//!
+//! Global headers are ignored, as in Docker. Names are not checked: the caller that extracts files
+//! must handle absolute paths and `..`.
+//!
+//! The `tar` crate is not used for two reasons. It cuts attribute values at newlines, which file
+//! capabilities contain, and it rejects headers that Docker accepts.
 
 mod entry;
 mod header;
@@ -33,7 +39,7 @@ const MAP_MAX: usize = 1 << 20;
 /// Why a stream is not a tar that can be read.
 #[derive(Debug, thiserror::Error)]
 pub enum TarError {
-    #[error("tar is cut off after {0} bytes")]
+    #[error("tar is truncated after {0} bytes")]
     Truncated(u64),
     #[error("tar is damaged: header at byte {0} has a wrong checksum")]
     Checksum(u64),
@@ -41,7 +47,7 @@ pub enum TarError {
     Field { what: &'static str, offset: u64 },
     #[error("the entry at byte {0} of the tar has an extended attribute of more than 64 KiB")]
     Attribute(u64),
-    #[error("tar holds `{path}` in a form that is not supported: {form}")]
+    #[error("tar entry `{path}` has an unsupported format: {form}")]
     Unsupported { path: String, form: String },
     #[error("cannot read the tar")]
     Io(#[source] io::Error),

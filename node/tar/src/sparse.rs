@@ -1,6 +1,6 @@
 //! Files with holes, as GNU tar writes them: which parts of a file are in the archive. Pure.
 //!
-//! Reads the maps of the old GNU header and of all three PAX notations. Promises: a map that goes back,
+//! Reads the maps of the old GNU header and of all three PAX notations. Guarantees: a map that goes back,
 //! reaches beyond the file or does not fit the data is refused.
 
 use std::collections::VecDeque;

@@ -1,7 +1,7 @@
 //! Writes a tar stream that every reader of tar takes: ustar headers, base-256 numbers for large ones, PAX
 //! records for long names and attributes.
 //!
-//! Promises: what was appended is in the stream to the byte, in the order of the calls. Does not:
+//! Guarantees: what was appended is in the stream to the byte, in the order of the calls. Does not:
 //! check that the entries make sense together.
 
 use crate::{TarEntry, TarKind};

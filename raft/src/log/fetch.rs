@@ -1,7 +1,7 @@
 //! Old entries for followers that are behind: read from the disk beside the loop, which raft-rs asks for
 //! again once they are there.
 //!
-//! Promises: the loop never waits for a read; one read is under way at a time, and the newest stays in
+//! Guarantees: the loop never waits for a read; one read is under way at a time, and the newest stays in
 //! memory until the next. Does not: remember whom else raft wanted to send something; it asks again with
 //! the next heartbeat.
 

@@ -1,6 +1,6 @@
 //! The log in memory, for tests and simulation. Forgets everything with its last handle.
 //!
-//! Promises: what a call wrote is there whole or not at all, as with the log on disk, whose batches
+//! Guarantees: what a call wrote is there whole or not at all, as with the log on disk, whose batches
 //! carry a checksum. A write that was told to fail fails once; afterwards nobody knows whether it is
 //! there.
 
@@ -17,6 +17,7 @@ pub struct MemoryLog {
     content: Arc<Mutex<Content>>,
 }
 
+/// The data that all clones of a log share.
 #[derive(Default)]
 struct Content {
     state: Option<Durable>,

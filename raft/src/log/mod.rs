@@ -1,10 +1,9 @@
-//! The log on disk: what a replica must not forget.
+//! The durable Raft log.
 //!
-//! [`LogStore`] is the durable part, with two implementations: [`EngineLog`] on raft-engine and
-//! [`MemoryLog`] for tests and simulation. [`SimulatedDisk`] is what the first runs on where crashes
-//! and damage are to be had at will. `storage` is the view that raft-rs reads, with the
-//! newest entries in memory; `writer` is the thread that writes and syncs, so that the loop never
-//! waits for a disk.
+//! [`LogStore`] has two implementations: [`EngineLog`] on raft-engine, and [`MemoryLog`] for tests
+//! and simulation. The first can run on a [`SimulatedDisk`], which injects crashes and damage.
+//! `storage` is the view that raft-rs reads, with the newest entries in memory. `writer` is the
+//! thread that writes and syncs, so that the loop never waits for the disk.
 
 mod block_cache;
 mod damage;
@@ -76,15 +75,15 @@ pub enum LogError {
         #[source]
         source: raft_engine::Error,
     },
-    #[error("log's state record cannot be read")]
+    #[error("cannot read the log's state record")]
     Envelope(#[from] EnvelopeError),
-    #[error("log's state record cannot be read")]
+    #[error("cannot read the log's state record")]
     Codec(#[from] CodecError),
-    #[error("log cannot be written since a write failed; the process must end")]
+    #[error("cannot write the log after a failed write; the process must exit")]
     Ended,
     #[error(
-        "log is damaged: {0}; do not delete the file, replace this replica by a new one, as \
-         docs/replicas.md tells under \"A replica's log is damaged\""
+        "log is damaged: {0}; do not delete the file; replace this replica with a new one, see \
+         \"A replica's log is damaged\" in docs/replicas.md"
     )]
     Damaged(String),
 }

@@ -1,6 +1,6 @@
 //! The log as raft-rs reads it: on the loop's thread, with the newest entries in memory.
 //!
-//! Promises: an entry is readable from the moment that raft handed it out, before it is on disk;
+//! Guarantees: an entry is readable from the moment that raft handed it out, before it is on disk;
 //! async writes need that. An entry leaves memory only when the write that brought it is on disk.
 //! What followers need of those that have left is read beside the loop, by [`Fetches`].
 //! Does not: write. The loop hands entries to the writer.

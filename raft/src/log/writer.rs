@@ -1,7 +1,7 @@
 //! Writes the log and syncs it beside the loop, which never waits for a disk: on a thread of its
 //! own, or step by step when a replica is turned by hand.
 //!
-//! Promises: work is done in order; what waits is written together with one sync; messages that
+//! Guarantees: work is done in order; what waits is written together with one sync; messages that
 //! depend on a write leave only after it is on disk. A write that fails ends the process: after a
 //! failed sync nobody knows what the disk holds, and trying again would only hide that.
 
@@ -39,6 +39,7 @@ pub(crate) struct Append {
     pub(crate) messages: Vec<(ReplicaId, PeerMessage)>,
 }
 
+/// A job for the writer.
 enum Work {
     Append(Append),
     Compact(Durable),
@@ -46,20 +47,20 @@ enum Work {
     Stop,
 }
 
-/// The loop's end.
+/// The loop's handle to the writer.
 pub(crate) struct Writer {
     work: Sender<Work>,
     abandoned: Arc<AtomicBool>,
     hand: Hand,
 }
 
-/// Who writes.
+/// Selects whether a thread or the caller does the writing.
 enum Hand {
     Thread(Option<JoinHandle<()>>),
     Shared(Arc<Mutex<Scribe>>),
 }
 
-/// What the writer writes to, and whom it tells.
+/// The log that the writer writes to, and the recipients of its results.
 pub(crate) struct Desk {
     pub(crate) log: Arc<dyn LogStore>,
     pub(crate) snapshots: Snapshots,
@@ -77,13 +78,13 @@ impl Writer {
             match outcome {
                 Ok(Ok(())) => {}
                 Ok(Err(error)) => fatal(&format!(
-                    "raft log cannot be written, the process ends so that nothing is acknowledged \
-                     that is not on disk: {}",
+                    "cannot write the raft log; the process is exiting so that no unsynced write \
+                     is acknowledged: {}",
                     causes(&error)
                 )),
                 Err(_) => fatal(
-                    "raft log's sync failed, the process ends so that nothing is acknowledged that \
-                     is not on disk",
+                    "cannot sync the raft log; the process is exiting so that no unsynced write \
+                     is acknowledged",
                 ),
             }
         })?;
@@ -139,7 +140,7 @@ impl Writer {
     }
 }
 
-/// The other end: takes the work in order.
+/// The worker that processes write jobs in order.
 pub(crate) struct Scribe {
     desk: Desk,
     abandoned: Arc<AtomicBool>,

@@ -1,14 +1,16 @@
-//! Links to the other replicas, on a thread and a runtime of their own, so that no flood at another
-//! door of the process can keep heartbeats waiting.
+//! Links to the other replicas. They have their own thread and runtime, so that load on other
+//! listeners cannot delay heartbeats.
 //!
 //! ```text
 //!   outbox queue ─► dial: one link to each peer, messages one way, pulses back
 //!   listener     ─► accept: a peer's messages, or a snapshot of it ─► inbox
 //! ```
 //!
-//! Promises: a peer is known by its certificate: role scheduler, our cell, and its replica id as
-//! id. A silent link is dropped and dialled again. Does not: deliver; a lost message is raft's
-//! business, a lost request ends as `Unknown`.
+//! Guarantees: a peer is identified by its certificate, which must have the role scheduler, this
+//! cell, and the replica id as its id. An idle link is dropped and reconnected.
+//!
+//! Does not: guarantee delivery. Raft recovers from lost messages, and a lost request ends as
+//! `Unknown`.
 
 mod accept;
 mod dial;
@@ -45,7 +47,7 @@ const PULSE: Duration = Duration::from_secs(1);
 /// A link that was silent for this long is dead.
 const SILENCE: Duration = Duration::from_secs(5);
 
-/// What every link needs.
+/// The dependencies that all links share.
 #[derive(Clone)]
 pub(crate) struct Context {
     pub(crate) id: ReplicaId,
@@ -67,29 +69,29 @@ pub(crate) struct Context {
 pub(crate) enum PeerError {
     #[error(transparent)]
     Link(#[from] LinkError),
-    #[error("{0} is not the replica that was expected; its certificate must carry its replica id")]
+    #[error("{0} is not the expected replica; its certificate must contain its replica id")]
     WrongPeer(Identity),
-    #[error("replica {named} spoke over the link of {identity}")]
+    #[error("replica {named} sent a message on the link of {identity}")]
     NotItself { named: ReplicaId, identity: Identity },
-    #[error("replica {0} is not in our group; add it before it calls")]
+    #[error("replica {0} is not in this group; add it first")]
     Stranger(ReplicaId),
-    #[error("replica {0} was removed from our group and has been told so")]
+    #[error("replica {0} was removed from this group and has been notified")]
     Removed(ReplicaId),
     #[error("this replica was removed from its group")]
     WeAreRemoved,
-    #[error("chunk of a snapshot was damaged on its way")]
+    #[error("a snapshot chunk was damaged in transit")]
     DamagedChunk,
-    #[error("link was silent for too long")]
+    #[error("link timed out")]
     Silent,
     #[error("link was closed")]
     Closed,
-    #[error("snapshot could not be handed over")]
+    #[error("cannot pass the snapshot to the raft loop")]
     Snapshot(#[from] crate::snapshots::SnapshotError),
-    #[error("snapshot file failed")]
+    #[error("cannot access the snapshot file")]
     File(#[source] io::Error),
-    #[error("snapshot is not the one that was offered")]
+    #[error("snapshot does not match its offer")]
     WrongSnapshot,
-    #[error("replica is ending")]
+    #[error("replica is stopping")]
     Ending,
 }
 

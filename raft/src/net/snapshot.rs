@@ -1,6 +1,6 @@
 //! Snapshots between replicas, each on a link of its own so that heartbeats do not wait behind it.
 //!
-//! Promises: the loop hears of the end of every transfer, however it ends, and within a bounded
+//! Guarantees: the loop hears of the end of every transfer, however it ends, and within a bounded
 //! time. Every chunk carries its checksum. A transfer that broke goes on where it was when the same
 //! snapshot is sent again; nothing takes effect before the whole of it was checked.
 
@@ -65,7 +65,7 @@ pub(super) async fn send_all(context: Context, mut queue: UnboundedReceiver<Send
                 Ok(()) => snapshot.delivered(),
                 Err(error) => {
                     let error = &error as &dyn std::error::Error;
-                    tracing::warn!(peer = snapshot.to, error, "snapshot was not delivered");
+                    tracing::warn!(peer = snapshot.to, error, "cannot deliver a snapshot");
                 }
             }
         });

@@ -1,8 +1,11 @@
-//! The handle that the rest of the process holds: submit a command, read a fleet, watch it.
+//! The handle through which the rest of the process submits commands, and reads and watches the
+//! fleet.
 //!
-//! Promises: an accepted command is in the log of a majority and applied on this replica, so that
-//! a later look at [`Scheduler::watch`] shows it. A request that was tried twice has one effect:
-//! every command carries an idempotency key. Does not: check who asks; the listeners do.
+//! Guarantees: an accepted command is in the log of a majority and applied on this replica, so
+//! [`Scheduler::watch`] shows it afterwards. Every command carries an idempotency key, so a retried
+//! request has one effect.
+//!
+//! Does not: authorize callers; the listeners do.
 
 use super::clock;
 use super::machine::Published;
@@ -64,16 +67,16 @@ pub enum SubmitError {
     #[error("the cell has no leader at the moment; try again")]
     NoLeader,
     #[error(
-        "the command was sent, but its fate is unknown; ask again with the same idempotency key"
+        "the command was sent, but its outcome is unknown; retry with the same idempotency key"
     )]
     Unknown,
-    #[error("the command is larger than the log takes; make it smaller")]
+    #[error("the command exceeds the size limit of the log; make it smaller")]
     TooLarge,
-    #[error("this scheduler is shutting down; ask another")]
+    #[error("this scheduler is shutting down; try another scheduler")]
     Stopped,
     #[error(
-        "the schedulers' disk is nearly full, so only what frees space is taken; the operator must \
-         make room in their data directories"
+        "the schedulers' disk is nearly full, so only requests that free space are accepted; free \
+         up space in the schedulers' data directories"
     )]
     LowSpace,
 }
@@ -98,13 +101,13 @@ pub struct Reading {
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReadError {
-    #[error("too many reads wait; try again in a second")]
+    #[error("too many reads are pending; try again in a second")]
     Full,
     #[error("the cell has no leader at the moment; try again, or read with consistency=stale")]
     NoLeader,
     #[error("the read was not confirmed in time; try again, or read with consistency=stale")]
     TimedOut,
-    #[error("this scheduler is shutting down; ask another")]
+    #[error("this scheduler is shutting down; try another scheduler")]
     Stopped,
 }
 
@@ -114,6 +117,7 @@ pub struct Scheduler {
     shared: Arc<Shared>,
 }
 
+/// The state that all clones of the handle share.
 struct Shared {
     cell: CellId,
     replica: ReplicaHandle,
@@ -127,7 +131,7 @@ struct Shared {
     running: Mutex<Option<Running>>,
 }
 
-/// What `start` made.
+/// The components that `start` created.
 pub(super) struct Parts {
     pub cell: CellId,
     pub replica: ReplicaHandle,

@@ -1,7 +1,8 @@
-//! Nodes dial in here: mutual TLS, Hello, `Register`; then a session actor has the link.
+//! The listener for nodes: mutual TLS, Hello and `Register`. A session actor then takes over the
+//! link.
 //!
-//! Promises: at most [`HANDSHAKES`] strangers at a time, each for a bounded time; only
-//! certificates of role node get as far as Hello, and the host is the one in the certificate.
+//! Guarantees: at most [`HANDSHAKES`] unauthenticated connections are open, each for a limited time.
+//! Only a certificate with role node reaches the Hello, and the certificate determines the host.
 
 use super::node_session::{NodeSession, Surroundings};
 use actix::ArbiterHandle;
@@ -19,14 +20,14 @@ const REGISTER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Pause after a failed accept: without file descriptors it fails at once, again and again.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
-/// What a connection needs on its way to a session.
+/// Everything that is needed to turn a connection into a session.
 #[derive(Clone)]
 pub(super) struct Door {
     pub tls: Tls,
     pub around: Surroundings,
 }
 
-/// Why a connection did not become a registration.
+/// The reason why a connection did not register.
 #[derive(Debug, thiserror::Error)]
 enum Turned {
     #[error("connection failed")]
@@ -39,7 +40,7 @@ enum Turned {
     TimedOut,
     #[error("peer's first message was not a registration")]
     NotARegistration,
-    #[error("id `{0}` in the certificate is not a host id; issue one for host-…")]
+    #[error("the certificate's id `{0}` is not a host id; issue a certificate for host-…")]
     NotAHost(String),
 }
 
@@ -50,13 +51,13 @@ pub(super) async fn run(listener: TcpListener, door: Door, arbiters: Vec<Arbiter
         let (tcp, peer) = match listener.accept().await {
             Ok(accepted) => accepted,
             Err(error) => {
-                tracing::warn!(%error, "node connection could not be accepted");
+                tracing::warn!(%error, "cannot accept a node connection");
                 tokio::time::sleep(ACCEPT_PAUSE).await;
                 continue;
             }
         };
         let Some(stranger) = strangers.enter(peer.ip()) else {
-            tracing::warn!(%peer, "too many nodes dial in at once, connection dropped");
+            tracing::warn!(%peer, "too many node handshakes in progress; connection dropped");
             door.around.metrics.handshakes_failed.inc();
             continue;
         };
@@ -66,7 +67,7 @@ pub(super) async fn run(listener: TcpListener, door: Door, arbiters: Vec<Arbiter
         let spawned = arbiter.spawn(async move {
             if let Err(error) = welcome(tcp, &door).await {
                 door.around.metrics.handshakes_failed.inc();
-                tracing::warn!(%peer, %error, cause = ?error, "node was turned away");
+                tracing::warn!(%peer, %error, cause = ?error, "node connection rejected");
             }
             drop(stranger);
         });

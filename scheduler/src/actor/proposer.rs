@@ -1,6 +1,6 @@
 //! Commands that the scheduler proposes on its own account: planner, dispatcher, bootstrap.
 //!
-//! Promises: none goes into the log that a replica of an older release could not read there.
+//! Guarantees: none goes into the log that a replica of an older release could not read there.
 
 use super::clock;
 use berth_metrics::scheduler::SchedulerMetrics;
@@ -33,7 +33,7 @@ pub(super) enum ProposeFailure {
     Trouble(#[from] ProposeError),
 }
 
-/// A command of ours that was applied.
+/// A command that the scheduler proposed and that was applied.
 #[derive(Debug)]
 pub(super) struct Done {
     pub index: u64,

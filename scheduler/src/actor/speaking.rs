@@ -1,6 +1,6 @@
-//! Tells the cell what it has to know of this replica: which commands it reads, and where nodes reach
-//! it. As leader forgets those who left the group, and raises the cell's feature level once every
-//! replica reads more.
+//! Publishes this replica's info in the cell: the commands that it can decode, and its address for
+//! nodes. The leader also removes the info of replicas that left the group, and raises the cell's
+//! feature level once every replica supports a higher one.
 
 use super::machine::Published;
 use super::proposer::Proposer;
@@ -30,7 +30,7 @@ pub(super) async fn run(
         if let Some(body) = next(id, speaker, &fleet, replicas, leads) {
             let what = body.name();
             if let Err(error) = proposer.propose(Principal::Scheduler(id), body).await {
-                tracing::debug!(%error, what, "not committed, trying again");
+                tracing::debug!(%error, what, "cannot commit replica info; retrying");
                 tokio::time::sleep(RETRY).await;
                 continue;
             }

@@ -1,6 +1,6 @@
 //! The outcome that a scenario demands under `expect`; `scenarios/README.md` describes the format.
 //!
-//! Promises: the comparison is exhaustive. An event that is not listed fails the scenario, and so does a
+//! Guarantees: the comparison is exhaustive. An event that is not listed fails the scenario, and so does a
 //! service that runs at the end and is not listed. Does not: order the events of different subjects.
 
 use super::scenario::{Event, Layout};

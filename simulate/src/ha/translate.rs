@@ -1,6 +1,6 @@
 //! A scenario's hosts, services, rules and policy, as an operator would ask a cell for them.
 //!
-//! Promises: rules are taken one by one, without what follows from several together. Does not: apply anything.
+//! Guarantees: rules are taken one by one, without what follows from several together. Does not: apply anything.
 
 use super::host::{DATASTORE, Habits};
 use super::scenario::{Affinity, PASS, Rule, RuleKind, Scenario, Service, Size};

@@ -1,6 +1,6 @@
 //! One scenario at work: a leader, its hosts, and what passes between them, tick by tick.
 //!
-//! Promises: events tell what machines did, and what the fleet decided, in the order in which it happened. After each
+//! Guarantees: events tell what machines did, and what the fleet decided, in the order in which it happened. After each
 //! tick no service executes on two hosts, or the run ends with that.
 
 use super::Trouble;
@@ -24,6 +24,7 @@ const MIGRATION_MS: Millis = 5000;
 /// Between two reports of use.
 const USAGE_MS: Millis = 5000;
 
+/// The leader and the hosts of one running scenario.
 pub struct World {
     pub leader: Leader,
     pub hosts: Vec<Host>,

@@ -1,21 +1,23 @@
-//! `berth bench place`: a cell of real scheduler replicas, each a process of its own with its log
-//! on disk, fsync and mutual TLS, and simulated nodes that register, obey and report.
+//! `berth bench place`: a cell of real scheduler replicas with simulated nodes. Each replica is a
+//! separate process with its log on disk, fsync and mutual TLS. The nodes register, apply
+//! assignments and report.
 //!
 //! ```text
 //!  this process ── orders, stdin and stdout ──► replica 1..R   (one of them leads and gives load)
 //!        └─ simulated nodes ── TLS sessions ──────►  │
 //! ```
-//! Requests are made inside the leader's process, as its HTTP listeners make them; with `http` they
-//! come over HTTP/1.1 from this process to replicas that run as `berth scheduler`. A simulated node
-//! starts what it is told to at once: the figures hold no time of a hypervisor, a guest or an image.
 //!
-//! Cases: `batch` (every placement held, many in a request), `single-1` and `single-K` (one in a
-//! request, one request or K at once), then the life of container VMs: all but the last few are
-//! created, with many commands in flight; then all are started the same way; then the last few are
-//! created and started one at a time, as a single user would.
+//! Requests are made inside the leader's process, as its HTTP listeners would make them. With
+//! `http`, this process sends them over HTTP/1.1 to `berth scheduler` replicas. A simulated node
+//! starts VMs instantly, so the figures exclude the hypervisor, the guest and images.
 //!
-//! Cells that are larger than [`SESSIONS_MAX`], and several cells at once, have hosts that are known
-//! to the fleet without a session of a node; there the lives of container VMs are left out.
+//! The cases are `batch` (many reserved placements per request), `single-1` and `single-K` (one per
+//! request, with 1 or K requests in flight), and the lifecycle of container VMs. For the lifecycle,
+//! all but the last few are created with many commands in flight, and then started in the same way.
+//! The last few are created and started one at a time, as a single user would.
+//!
+//! In cells larger than [`SESSIONS_MAX`], and with several cells at once, hosts are registered
+//! without a node session and the lifecycle cases are skipped.
 
 mod cell;
 mod http;
@@ -85,20 +87,20 @@ pub struct Options {
 
 #[derive(Debug, thiserror::Error)]
 pub enum PlaceError {
-    #[error("{0} replicas: an odd number of 1 to 7 is wanted")]
+    #[error("{0} replicas: the number must be odd and between 1 and 7")]
     Replicas(u32),
-    #[error("{0} container VMs are too few, at least 2 are wanted")]
+    #[error("{0} container VMs: at least 2 are required")]
     Vms(u32),
     #[error(
-        "{items} placements in flight are more than the {ITEMS_MAX} that a replica takes at once; \
-         lower --in-flight or --batch"
+        "{items} placements in flight exceed a replica's limit of {ITEMS_MAX}; lower --in-flight \
+         or --batch"
     )]
     TooMany { items: u64 },
-    #[error("{0} cells: with --http there is one; leave one of both out")]
+    #[error("{0} cells: --http supports only one cell; omit one of the two options")]
     HttpCells(u32),
-    #[error("{0} hosts: with --http each has a session, and {SESSIONS_MAX} are the most")]
+    #[error("{0} hosts: --http needs one session per host and supports at most {SESSIONS_MAX}")]
     HttpHosts(u32),
-    #[error("an answer over HTTP does not fit: {0}")]
+    #[error("unexpected HTTP response: {0}")]
     Http(String),
     #[error("cannot {verb} {path}")]
     File {
@@ -107,7 +109,7 @@ pub enum PlaceError {
         #[source]
         source: std::io::Error,
     },
-    #[error("limit of open files is {limit}, {needed} are needed; raise it with `ulimit -n`")]
+    #[error("the open file limit is {limit}, but {needed} are needed; raise it with `ulimit -n`")]
     OpenFiles { limit: u64, needed: u64 },
     #[error("no free port on loopback")]
     Port(#[source] std::io::Error),
@@ -115,15 +117,15 @@ pub enum PlaceError {
     Pki(#[from] berth_wire::pki::PkiError),
     #[error(transparent)]
     Tls(#[from] berth_wire::tls::TlsError),
-    #[error("replica {0} cannot be started")]
+    #[error("cannot start replica {0}")]
     Spawn(u64, #[source] std::io::Error),
-    #[error("replica {replica} {trouble}; the end of its log: {log}")]
+    #[error("replica {replica} {trouble}; its log ends with: {log}")]
     Replica { replica: u64, trouble: String, log: String },
-    #[error("replica's configuration cannot be read")]
+    #[error("cannot read the replica's configuration")]
     Configuration(#[source] serde_json::Error),
-    #[error("an order or answer cannot be read")]
+    #[error("cannot decode a replica command or response")]
     Order(#[source] serde_json::Error),
-    #[error("a replica's answer does not fit the order")]
+    #[error("a replica's response does not match the command")]
     OddAnswer,
     #[error("cannot listen for signals")]
     Signals(#[source] std::io::Error),
@@ -133,7 +135,7 @@ pub enum PlaceError {
     NoLeader,
     #[error("the replica stopped: {0}")]
     Stopped(String),
-    #[error("a scheduler cannot be started")]
+    #[error("cannot start a scheduler")]
     Scheduler(#[from] berth_scheduler::StartError),
 }
 
@@ -246,7 +248,7 @@ async fn within(
     let own = tempfile::Builder::new()
         .prefix("berth-bench-")
         .tempdir_in(directory)
-        .map_err(PlaceError::file("make a directory in", directory))?;
+        .map_err(PlaceError::file("create a directory in", directory))?;
     let outcome = tokio::select! {
         outcome = work(own.path()) => outcome,
         _ = interrupt.recv() => Err(PlaceError::Interrupted),

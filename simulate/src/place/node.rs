@@ -1,6 +1,6 @@
 //! A simulated node: the real session protocol over a real link, and no hypervisor behind it.
 //!
-//! Promises: it obeys as a node does: an older generation is refused, a step that does not fit is
+//! Guarantees: it obeys as a node does: an older generation is refused, a step that does not fit is
 //! answered by asking for the whole, facts are sent again until they are kept. Does not: run
 //! anything: what it is told to run runs at once.
 
@@ -26,7 +26,7 @@ const PAUSE: Duration = Duration::from_millis(200);
 /// Nodes that dial at once: real ones do not share one machine's CPUs.
 const DIALS: usize = 64;
 
-/// What all nodes together did.
+/// The totals over all nodes.
 pub struct Tally {
     dials: Semaphore,
     /// Sessions that ended after their welcome.
@@ -112,7 +112,7 @@ impl Runs {
     }
 }
 
-/// Why a session ended.
+/// The reason why a session ended.
 enum End {
     Redirected(Option<u64>),
     Lost(String),

@@ -1,6 +1,6 @@
 //! Placement requests on a scheduler: clients that each wait for their answer.
 //!
-//! Promises: requests are made before the clock starts; ids are those of the numbers, so that what
+//! Guarantees: requests are made before the clock starts; ids are those of the numbers, so that what
 //! was placed can be released again. Does not: try again; what was refused or failed is told.
 
 use super::load::Load;

@@ -1,6 +1,6 @@
 //! A fleet filled once, then in rounds: some leave, as many come.
 //!
-//! Promises: what is checked between the rounds is not in the figures. Does not: choose the
+//! Guarantees: what is checked between the rounds is not in the figures. Does not: choose the
 //! workload.
 
 use crate::cell::ENDPOINT;
@@ -54,7 +54,7 @@ pub struct Churn<W> {
     population: u64,
 }
 
-/// What the rounds came to.
+/// The results of all rounds.
 #[derive(Debug, Default)]
 pub struct Measured {
     pub spent: Spent,
@@ -237,7 +237,9 @@ fn check_refusals(
         }
     }
     let would_do = doubted.into_values().flatten();
-    measured.wrong.extend(would_do.map(|host| format!("{host} would have done")));
+    measured
+        .wrong
+        .extend(would_do.map(|host| format!("{host} could have taken a refused request")));
     Ok(())
 }
 
@@ -274,7 +276,7 @@ impl Measured {
         let invariants = self.broken.clone().map_or(Ok(detail), Err);
         sheet.check(case, "invariants", invariants);
         let detail = format!(
-            "{} of {} held against a plain scan, which found no host either",
+            "{} of {} refusals compared with a full scan, which also found no host",
             self.refusals_checked, self.spent.refused
         );
         sheet.check(case, "refusals_are_right", none_of(&self.wrong, detail));

@@ -1,6 +1,6 @@
 //! An independent judge of placements: rules in plain words over plain maps.
 //!
-//! Promises: it shares no code with the engine; it sees each place as it is held and each one that
+//! Guarantees: it shares no code with the engine; it sees each place as it is held and each one that
 //! ends, in their order, and judges every place by what stood when it was made. Does not: judge
 //! what is broken afterwards by someone's leaving.
 
@@ -19,7 +19,7 @@ struct Site {
     flash: bool,
 }
 
-/// Of one group, what is placed.
+/// The current placements of one group.
 #[derive(Clone, Debug, Default)]
 struct Present {
     hosts: BTreeMap<HostId, u32>,

@@ -1,10 +1,10 @@
-//! Clients: each does one thing after the other through any replica, and asks again under the same
-//! key until it has an answer.
+//! Simulated clients. Each sends one request at a time to any replica, and retries with the same
+//! idempotency key until it gets a response.
 //!
-//! Promises: what a client was told is held against what is true: an acknowledged command is in the
-//! log with that answer, a read shows all that anybody was told before it began, and a watch that
-//! goes from replica to replica misses nothing and repeats nothing. What they saw of one thing that
-//! all write is held against itself; see `register`.
+//! Guarantees: responses are checked against the oracle. An acknowledged command is in the log with
+//! that result. A read includes everything acknowledged to any client before it started. A watch
+//! that moves between replicas neither misses nor repeats events. `register` checks the
+//! linearizability of one value that all clients write.
 
 use super::dice::Dice;
 use super::register::{self, Register};
@@ -28,7 +28,7 @@ use std::time::Duration;
 
 const PATIENCE: Duration = Duration::from_secs(2);
 
-/// What it waits for, at one replica.
+/// The response that a client is waiting for from one replica.
 enum Waiting {
     Command {
         request: RequestId,
@@ -68,7 +68,7 @@ pub struct Clients {
     setup: Vec<CommandBody>,
 }
 
-/// Whether a wish was granted, or is to be tried again.
+/// Whether a request succeeded or must be retried.
 enum Heard {
     Done,
     Again,
@@ -242,7 +242,11 @@ impl Clients {
                     let held = events.any(|event| event.subject == Subject::Reservation(id));
                     drop(truth);
                     if !held {
-                        witness.object(|| format!("client {number} was promised {id}, never held"));
+                        witness.object(|| {
+                            format!(
+                                "client {number} was acknowledged {id}, which was never reserved"
+                            )
+                        });
                     }
                     client.made.reservations.push(id);
                 }
@@ -337,7 +341,10 @@ impl Clients {
         drop(truth);
         if !stands {
             witness.object(|| {
-                format!("client {number} was told of its command at {index}, which is another")
+                format!(
+                    "client {number} was acknowledged at index {index}, which holds a different \
+                     command"
+                )
             });
         }
         let client = &mut self.clients[number];
@@ -390,7 +397,9 @@ impl Clients {
         drop(truth);
         if !same {
             let id = scheduler.id;
-            witness.object(|| format!("a watch on replica {id} after {since} misses or repeats"));
+            witness.object(|| {
+                format!("a watch on replica {id} after {since} misses or repeats events")
+            });
         }
         Heard::Done
     }

@@ -1,7 +1,7 @@
 //! What a scheduler keeps: its snapshots lie on a simulated disk, and in half of all runs its log does
 //! too, on raft-engine; else that is in plain memory.
 //!
-//! Promises: what was synced is there after a crash, whole. A crash may come in the middle of a write. Half
+//! Guarantees: what was synced is there after a crash, whole. A crash may come in the middle of a write. Half
 //! of them end the process alone: the next one reads all that was written, and a later power cut may take
 //! what was not synced. The others are power cuts, which leave any part of that. The disk may be full for
 //! a while.

@@ -1,7 +1,7 @@
 //! Hosts: a node process on the shipped policy code (obedience, assignment diff, outbox of facts),
 //! and beside it what really runs, which survives the node but not the host.
 //!
-//! Promises: watches the world itself: two runs of one container VM at once, an epoch that comes
+//! Guarantees: watches the world itself: two runs of one container VM at once, an epoch that comes
 //! again or falls, and a disk that is deleted under a running container VM are objections.
 //! Volumes are watched by `datastore`.
 
@@ -69,7 +69,7 @@ pub struct Host {
     pub session_before: Option<(u64, u64)>,
 }
 
-/// The world as a host touches it.
+/// The parts of the simulation that a host interacts with.
 pub struct Around<'a> {
     pub datastore: &'a mut Datastore,
     pub witness: &'a Witness,
@@ -215,7 +215,7 @@ impl Host {
                 self.outbox.keep(last);
                 if self.roll.take_if(|roll| *roll <= last).is_some() {
                     self.obedience.told();
-                    let reason = "what runs here had to be told first".to_owned();
+                    let reason = "the running VMs had to be reported first".to_owned();
                     output.messages.push(FromNode::WholeWanted { reason });
                 }
             }
@@ -236,7 +236,7 @@ impl Host {
         let (generation, floor) = (assignment.generation, self.obedience.floor());
         if self.floor.is_some_and(|kept| generation < kept.generation) {
             let id = self.id;
-            around.witness.object(|| format!("{id} obeys {generation:?} after a newer one"));
+            around.witness.object(|| format!("{id} applies {generation:?} after a newer one"));
         }
         self.floor = floor;
         if std::mem::take(&mut self.first) {

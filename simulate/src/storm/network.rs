@@ -1,6 +1,6 @@
 //! Between replicas: delay, loss, doubles, reordering and partitions, one way too.
 //!
-//! Promises: what a replica passes on for a client keeps its order and comes once or not at all, as
+//! Guarantees: what a replica passes on for a client keeps its order and comes once or not at all, as
 //! on a real link; raft's own messages may be doubled and overtake each other, which raft allows.
 //! Does not: carry what nodes say; sessions do.
 
@@ -9,7 +9,7 @@ use super::time::{MILLISECOND, Micros};
 use berth_raft::stepped::Letter;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// From replica to replica.
+/// The direction from one replica to another.
 pub type Way = (u64, u64);
 
 #[derive(Debug, Default)]

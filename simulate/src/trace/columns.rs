@@ -1,6 +1,6 @@
 //! Rows of a csv file by the names of their columns.
 //!
-//! Promises: gzip and UTF-16 are told by their first bytes, not by the file's name. The header is the first line
+//! Guarantees: gzip and UTF-16 are told by their first bytes, not by the file's name. The header is the first line
 //! that has all wanted columns, with commas, semicolons or tabs between them; lines above it and empty rows are
 //! skipped. Every value that cannot be read is an error with file, line and column. Does not: keep a UTF-8 file in
 //! memory.
@@ -77,7 +77,7 @@ impl Table {
             }
             if width > header.width || record.len() < header.width {
                 let trouble =
-                    format!("it has {} fields, and the header {}", record.len(), header.width);
+                    format!("it has {} fields, but the header has {}", record.len(), header.width);
                 return Err(TraceError::Line { path, line, trouble });
             }
             let record = StringRecord::from_byte_record_lossy(record);

@@ -1,6 +1,6 @@
 //! Seeded traces for tests, written as files in the formats of the Azure and Huawei data sets.
 //!
-//! Promises: a seed always gives the same files. Each generator also returns the records that a
+//! Guarantees: a seed always gives the same files. Each generator also returns the records that a
 //! reader must find in them. Does not: imitate the distributions of those data sets.
 
 use super::Source;

@@ -9,7 +9,7 @@
 //! that. Of summed data the checksum covers two sums in place of the payload: a guest without hardware
 //! virtualisation adds eight bytes in less time than CRC-32 takes for one.
 //!
-//! Promises: never panics on any bytes, holds at most one frame beside what was pushed last.
+//! Guarantees: never panics on any bytes, holds at most one frame beside what was pushed last.
 
 /// No byte of it is zero, so filler never looks like a frame.
 const MAGIC: [u8; 4] = [0xb7, b'c', b'h', 0x1a];
@@ -175,6 +175,7 @@ fn sums(payload: &[u8]) -> [u64; 2] {
     [plain, ordered]
 }
 
+/// The header of a frame.
 struct Header {
     kind: u8,
     flags: u8,

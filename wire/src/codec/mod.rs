@@ -1,9 +1,9 @@
-//! Encoding of our own types: bincode in its standard configuration, with limits.
+//! The encoding of berth's own types: bincode in its standard configuration, with limits.
 //!
-//! Promises: what is decoded was wholly consumed; input over the caller's limit is refused before
-//! it is looked at; a length prefix that lies cannot make us allocate much more than the input is
-//! long.
-//! Does not: carry a version. What is stored goes into an [`crate::envelope`], a link opens with a
+//! Guarantees: decoding consumes the whole input. Input over the caller's limit is rejected before it
+//! is parsed. A false length prefix cannot cause an allocation much larger than the input.
+//!
+//! Does not: carry a version. Stored data goes into an [`crate::envelope`], and a link opens with a
 //! [`crate::hello`].
 
 mod input;
@@ -17,11 +17,11 @@ use serde::de::DeserializeOwned;
 /// Why bytes are not a value of the wanted type.
 #[derive(Debug, thiserror::Error)]
 pub enum CodecError {
-    #[error("message of {length} bytes is over its limit of {limit}")]
+    #[error("message of {length} bytes exceeds the limit of {limit}")]
     TooLong { length: usize, limit: usize },
-    #[error("message has {0} bytes after its end; the two sides disagree about its form")]
+    #[error("message has {0} trailing bytes; the two sides disagree about its format")]
     TrailingBytes(usize),
-    #[error("message is not well formed")]
+    #[error("message is malformed")]
     Malformed(#[source] DecodeError),
 }
 

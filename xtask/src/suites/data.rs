@@ -1,6 +1,6 @@
 //! `cargo xtask suites --data DIR`: runs the outside data sets of `docs/data-sets.md`.
 //!
-//! Promises: missing files are reported before anything is built. Every set runs even if an earlier
+//! Guarantees: missing files are reported before anything is built. Every set runs even if an earlier
 //! one fails, and gets one line on standard output. Does not: download anything, or use an endpoint.
 
 use std::ffi::OsString;
@@ -155,7 +155,7 @@ fn json_lines(berth: &mut Command) -> Result<Vec<Value>> {
     }
     let errors = String::from_utf8_lossy(&output.stderr);
     let errors = errors.split_whitespace().collect::<Vec<_>>().join(" ");
-    ensure!(output.status.success(), "berth ended with {}: {errors}", output.status);
+    ensure!(output.status.success(), "berth exited with {}: {errors}", output.status);
     Ok(lines)
 }
 

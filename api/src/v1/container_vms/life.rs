@@ -1,4 +1,5 @@
-//! Until what was asked of a container VM is so, or cannot be, or the client's time is up.
+//! Starts container VMs and waits for lifecycle changes to complete, fail or time out. A refused
+//! request is rolled back.
 
 use crate::bringing::Bringing;
 use crate::outcome::{self, Created, Started};
@@ -17,7 +18,7 @@ const PLACE_DEADLINE: Duration = Duration::from_secs(30);
 const TAKE_BACK: &str = "take back";
 const REMOVE: &str = "remove";
 
-/// Whether it is so by now.
+/// Whether the requested state was reached before the wait ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reached {
     Yes,
@@ -51,10 +52,10 @@ fn told(refusal: Problem, undone: Result<(), Problem>) -> Problem {
         // There is nothing left to undo.
         Err(failed) if matches!(failed.kind, Kind::NotFound | Kind::Conflict) => refusal,
         Err(failed) => {
-            tracing::warn!(%refusal, %failed, "what was refused could not be taken back");
+            tracing::warn!(%refusal, %failed, "cannot roll back a refused request");
             let detail = format!(
-                "it was refused ({refusal}), but whether that was taken back is not known, and it may \
-                 yet be done; ask again with the same idempotency key"
+                "the request was refused ({refusal}), but the rollback is unconfirmed, so the \
+                 request may still take effect; retry with the same idempotency key"
             );
             Problem { kind: Kind::Unconfirmed, detail, ..refusal }
         }
@@ -76,8 +77,9 @@ pub async fn placed(
         Ok(Ok(Created::Placed)) => return Ok(()),
         Ok(Ok(Created::Removed)) => {
             let detail = match wish.has_done(&newest(api), REMOVE) {
-                true => "it could not be had and was removed; ask under another key to hear why",
-                false => "it was removed while it was created",
+                true => "the container VM was refused and removed; retry with a new idempotency \
+                         key to get the reason",
+                false => "the container VM was removed while it was being created",
             };
             return Err(Problem::new(Kind::Conflict, detail));
         }
@@ -153,17 +155,18 @@ pub async fn run(
         }
         Ok(Ok(Started::TakenBack)) if wish.has_done(&newest(api), TAKE_BACK) => Err(Problem::new(
             Kind::NoRoom,
-            "no host had room for it when this was asked first; ask under another key to try anew",
+            "no host had enough free capacity when this request was first sent; retry with a new \
+             idempotency key",
         )),
         Ok(Ok(Started::Failed(exit))) => Err(Problem::new(
             Kind::StartFailed,
-            format!("it ended with {} before it ran: {}", exit.code, exit.error),
+            format!("the container VM failed to start (exit code {}): {}", exit.code, exit.error),
         )),
         Ok(Ok(Started::TakenBack)) => {
-            Err(Problem::new(Kind::Conflict, "it was stopped before it started"))
+            Err(Problem::new(Kind::Conflict, "the container VM was stopped before it started"))
         }
         Ok(Ok(Started::Removed)) => {
-            Err(Problem::new(Kind::Conflict, "it was removed before it started"))
+            Err(Problem::new(Kind::Conflict, "the container VM was removed before it started"))
         }
         Ok(Err(ending)) => Err(ending.into()),
         Err(_) => Ok(Reached::NotYet),

@@ -1,4 +1,4 @@
-//! Events of a fleet after an index: filtered, shown, and kept together by revision.
+//! The fleet's events after an index: filtered, converted to views, and grouped by revision.
 
 use super::id_of;
 use crate::v1::errors::{Kind, Problem};
@@ -8,7 +8,7 @@ use berth_model::view::{EventView, RevisionView};
 use berth_model::{EndpointId, Event, Subject, What};
 use berth_scheduler::Fleet;
 
-/// What a client asks for.
+/// The events that a client requests.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Filter {
     pub owner: Option<EndpointId>,
@@ -22,10 +22,10 @@ impl Filter {
     }
 }
 
-const COMPACTED: &str = "not everything after that revision is kept any more";
+const COMPACTED: &str = "some events after that revision have expired";
 
 pub fn gone(why: &str) -> Problem {
-    Problem::new(Kind::Gone, format!("{why}; list the objects anew and watch from there"))
+    Problem::new(Kind::Gone, format!("{why}; list the objects again and watch from there"))
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -181,7 +181,7 @@ mod tests {
             ];
             for problem in refused.map(|problem| problem.view()) {
                 assert_eq!((problem.status, problem.code.as_str()), (410, "gone"));
-                assert!(problem.detail.contains("list the objects anew"), "{}", problem.detail);
+                assert!(problem.detail.contains("list the objects again"), "{}", problem.detail);
             }
         }
         let page = page(&fleet, oldest, 1, &filter).unwrap();

@@ -1,11 +1,11 @@
-//! A body held against a compiled schema.
+//! Validates a body against a compiled schema.
 
 use super::node::Node;
 use super::walk::{Place, Seed, Trouble};
 use serde::de::DeserializeSeed as _;
 use serde_json::Value;
 
-/// Why a body is refused.
+/// Why a body is invalid.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Misfit {
     /// It is not JSON, or too deep.
@@ -140,7 +140,10 @@ mod tests {
             "request.labels.a: expected string, found number"
         );
         assert!(placement(r#"{"request":{"labels":{"":"x"}}}"#).starts_with("request.labels"));
-        assert_eq!(placement(r#"{"request":{},"request":{}}"#), "request: it is given twice");
+        assert_eq!(
+            placement(r#"{"request":{},"request":{}}"#),
+            "request: the field is given twice"
+        );
         assert_eq!(placement(r#"{"request":null}"#), "request: expected object, found null");
         assert!(placement("{").starts_with("syntax:"));
     }

@@ -1,13 +1,20 @@
-//! The probe of a datastore's locks: whether they hold across hosts, and how long those of a lost host are kept.
+//! Probes a datastore's file locks: whether they work across hosts, and how long the locks of a
+//! lost host are retained.
 //!
 //! ```text
-//! <datastore>/leases/<host>.lock       locked by the host's keeper before each renewal, as QEMU locks a disk
-//! <datastore>/leases/lock-retention    the longest that any host has measured, in seconds
+//! <datastore>/leases/<host>.lock       locked by the host's keeper before each renewal,
+//!                                      in the way QEMU locks a disk
+//! <datastore>/leases/lock-retention    the longest retention any host has measured, in seconds
 //! ```
-//! Each second a node tests the locks of the hosts that follow its own by id, as far as the first that lives.
 //!
-//! Promises: one thread a datastore, which alone waits for it; what is measured outlives the node. Does not:
-//! prove anything for a fence.
+//! Every second, a node tests the locks of the hosts that follow it in id order, up to the first
+//! live host.
+//!
+//! Guarantees:
+//! - Each datastore has its own thread, and only that thread blocks on it.
+//! - Measurements survive a node restart.
+//!
+//! The results are never used as proof for a fence.
 
 mod trial;
 
@@ -35,7 +42,7 @@ const HOSTS_MAX: usize = 8;
 const LISTING_MS: u64 = 10_000;
 const RETENTION: &str = "lock-retention";
 
-/// By the name of the datastore.
+/// Probe results, by datastore name.
 pub type Found = BTreeMap<String, Locks>;
 
 /// The lock of a keeper on one datastore.
@@ -71,7 +78,7 @@ pub fn probe(
             }
         };
         if let Err(error) = std::thread::Builder::new().name("locks".to_owned()).spawn(work) {
-            tracing::warn!(datastore = options.name, %error, "locks are not probed");
+            tracing::warn!(datastore = options.name, %error, "cannot start the lock probe");
         }
     }
     found
@@ -113,7 +120,7 @@ impl Prober {
         let tested = Datastore::find(&self.options).map_err(io::Error::other);
         if let Err(error) = tested.and_then(|datastore| self.test(&datastore, clock)) {
             // The registrar says what is wrong with a datastore.
-            tracing::debug!(datastore = self.options.name, %error, "locks could not be tested");
+            tracing::debug!(datastore = self.options.name, %error, "cannot test file locks");
             self.trials.clear();
         }
     }
@@ -148,14 +155,16 @@ impl Prober {
         let datastore = &self.options.name;
         match verdict {
             Verdict::Hold if self.found.hold.replace(true) != Some(true) => {
-                tracing::info!(datastore, %host, "locks hold across hosts");
+                tracing::info!(datastore, %host, "file locks work across hosts");
             }
             Verdict::Broken if self.found.hold.replace(false) != Some(false) => {
-                tracing::error!(datastore, %host, "the lock of another host does not hold here");
+                tracing::error!(datastore, %host,
+                    "a file lock of another host is not enforced on this host");
             }
             Verdict::Hold | Verdict::Broken => {}
             Verdict::Retained { seconds } => {
-                tracing::warn!(datastore, %host, seconds, "the lock of a lost host was kept so long");
+                tracing::warn!(datastore, %host, seconds,
+                    "measured how long the datastore retains a lost host's lock");
                 let longest = retention(store);
                 self.found.retention_seconds = longest.max(Some(seconds));
                 if longest < Some(seconds) {

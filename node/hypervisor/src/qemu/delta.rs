@@ -1,16 +1,19 @@
 //! Delta disks: the writable layer of a container VM.
 //!
 //! ```text
-//! <datastore>/blanks/ext4-<bytes>.qcow2      an empty file system, made once a size
-//! <datastore>/blanks/delta-<bytes>.qcow2     an empty disk over it, made once a size
-//! <datastore>/containers/<id>/delta.qcow2    a copy of that
+//! <datastore>/blanks/ext4-<bytes>.qcow2      an empty file system, created once per size
+//! <datastore>/blanks/delta-<bytes>.qcow2     an empty overlay on it, created once per size
+//! <datastore>/containers/<id>/delta.qcow2    a copy of that overlay
 //! ```
-//! The copy is some 200 KiB, so making a delta runs no program. It names its backing file relative to
-//! itself, so a datastore may be mounted anywhere.
 //!
-//! Promises: files appear whole or not at all, also on a datastore that other hosts use at the same
-//! time; a delta that is there is never touched.
-//! Does not: delete what is done.
+//! The copy is about 200 KiB, so creating a delta disk runs no external program. The backing file
+//! path is relative, so a datastore can be mounted anywhere.
+//!
+//! Guarantees:
+//! - Files appear atomically, even on a datastore that other hosts use concurrently.
+//! - An existing delta disk is never modified.
+//!
+//! Deleting disks is left to the caller.
 
 use super::program;
 use crate::LaunchError;
@@ -19,7 +22,7 @@ use std::path::{Path, PathBuf};
 use std::process::id as process_id;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Programs that make blanks.
+/// The external programs that create blanks.
 #[derive(Clone, Debug)]
 pub struct Makers {
     pub image_tool: PathBuf,
@@ -54,7 +57,7 @@ pub async fn make(
         return Ok(());
     }
     let blanks = datastore.join("blanks");
-    tokio::fs::create_dir_all(&blanks).await.map_err(LaunchError::io("make directory", &blanks))?;
+    tokio::fs::create_dir_all(&blanks).await.map_err(LaunchError::io("create directory", &blanks))?;
     let template = blanks.join(format!("delta-{}.qcow2", size.0));
     if !exists(&template).await? {
         make_template(makers, &blanks, &template, size).await?;
@@ -118,7 +121,7 @@ pub async fn tidy(path: &Path, made: Result<(), LaunchError>) -> Result<(), Laun
     let target = path.to_owned();
     let tidy = move || {
         if let Err(error) = remove_begun(&target) {
-            tracing::warn!(disk = %target.display(), %error, "something half made may be left");
+            tracing::warn!(disk = %target.display(), %error, "cannot remove a partly created disk");
         }
         Ok(())
     };
@@ -179,7 +182,7 @@ async fn format(makers: &Makers, path: &Path, size: Bytes, label: &str) -> Resul
     let listing = program::output(debugfs, "e2fsprogs", words).await?;
     let listing = String::from_utf8_lossy(&listing);
     if listing.contains("lost+found") || !listing.contains("..") {
-        let last_words = format!("it left a new file system with: {}", listing.trim());
+        let last_words = format!("the new file system has unexpected contents: {}", listing.trim());
         return Err(LaunchError::ProgramFailed { program: "debugfs".to_owned(), last_words });
     }
     from_raw(&makers.image_tool, &raw.path, path).await
@@ -239,11 +242,11 @@ fn is_there(path: &Path) -> Result<bool, LaunchError> {
     match std::fs::metadata(path) {
         Ok(metadata) => Ok(metadata.len() > 0),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(false),
-        Err(error) => Err(LaunchError::io("look at", path)(error)),
+        Err(error) => Err(LaunchError::io("access", path)(error)),
     }
 }
 
-/// A file under a name that nobody else uses; removed unless it is done.
+/// A file with a unique temporary name. It is removed on drop unless it was completed.
 struct Making {
     path: PathBuf,
 }

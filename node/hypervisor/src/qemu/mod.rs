@@ -1,34 +1,34 @@
-//! QEMU as the hypervisor: one process a container VM, each in a session of its own.
+//! The QEMU hypervisor: one process per container VM, each in its own session.
 //!
-//! | file | holds |
+//! | module | purpose |
 //! |---|---|
-//! | `options` | what an operator decides |
-//! | `command_line` | what QEMU is told; pure |
-//! | `clones` | machines that start from a template instead of booting |
-//! | `confinement` | NUMA nodes and control groups of its process |
-//! | `jail` | what its process can reach once a guest runs |
-//! | `cable` | what connects it to the host's switch |
-//! | `nfs` | what lets a jailed process write disks on NFS |
-//! | `delta` | delta disks from blanks |
-//! | `volumes` | disks of volumes: made, grown, and put back |
-//! | `direct` | whether they are written past the host's page cache |
-//! | `open_disk` | disks of volumes that a process has open: snapshots, backups, moves |
-//! | `block_node` | what its monitor says of such a disk |
-//! | `nbd` | reads what it shows |
-//! | `storage_daemon` | has a disk open that no machine has |
-//! | `process` | the process: start, find again, end |
-//! | `start` | a process from its command line to a monitor that answers |
-//! | `sockets` | its sockets, under paths of any length |
-//! | `qmp` | its monitor |
-//! | `running` | these together, as one running machine |
-//! | `migration` | its state on the way to another host |
-//! | `mirroring` | disks that go along |
-//! | `kernel_image` | the guest's kernel, unpacked for translated guests |
-//! | `host_cpu` | which CPU level it can give guests |
-//! | `probe` | whether KVM really runs a guest here |
+//! | `options` | operator configuration |
+//! | `command_line` | QEMU's arguments; pure |
+//! | `clones` | VMs that start from a template instead of booting |
+//! | `confinement` | NUMA binding and control groups |
+//! | `jail` | the sandbox around the process |
+//! | `cable` | the NIC socket or tap to the host's switch |
+//! | `nfs` | write access to disks on NFS for a jailed process |
+//! | `delta` | creates delta disks from blanks |
+//! | `volumes` | creates, grows and reverts volume disks |
+//! | `direct` | direct I/O, which bypasses the host page cache |
+//! | `open_disk` | snapshots, backups and moves of open volume disks |
+//! | `block_node` | monitor queries about such a disk |
+//! | `nbd` | reads an exported disk |
+//! | `storage_daemon` | opens a disk that no VM has open |
+//! | `process` | spawns, finds and kills the process |
+//! | `start` | starts a process and connects to its monitor |
+//! | `sockets` | Unix sockets under paths of any length |
+//! | `qmp` | the monitor client |
+//! | `running` | a running VM: process, monitor and sockets |
+//! | `migration` | live migration of VM state |
+//! | `mirroring` | storage migration |
+//! | `kernel_image` | unpacks the guest kernel for TCG guests |
+//! | `host_cpu` | detects the CPU level available to guests |
+//! | `probe` | tests whether KVM can run a guest |
 //!
-//! Promises: what [`Hypervisor`] promises. Every launch checks again that the guest's kernel is there,
-//! for a node lives longer than a package.
+//! The guarantees of [`Hypervisor`] apply. Every launch checks that the guest kernel still exists,
+//! because packages can change while a node runs.
 
 mod block_node;
 pub mod cable;
@@ -164,7 +164,8 @@ impl Qemu {
         let own = self.cpu.level;
         let needed = CpuLevel::named(berth_model::cluster::cpu::split_flags(&plan.cpu_model).0);
         if let Some(needed) = needed.filter(|needed| *needed > own) {
-            let last_words = format!("the guest's CPU is {needed}, and this host has only {own}");
+            let last_words = format!(
+                "the guest needs CPU level {needed}, but this host supports only {own}");
             return Err(LaunchError::NotStarted { last_words });
         }
         let volumes = plan.volumes.iter().map(VolumeDisk::path);
@@ -175,7 +176,7 @@ impl Qemu {
             open_disk::link_spool(&plan.datastore, &plan.run_directory).await?;
         }
         let written = self.jail.refresh();
-        written.map_err(LaunchError::io("write into the jail of", &plan.run_directory))?;
+        written.map_err(LaunchError::io("write to the jail of", &plan.run_directory))?;
         let uplink = Uplink::of(&plan.network);
         let binding = Binding::to(&plan.numa)?;
         let overhead = crate::overhead(machine.accelerator);
@@ -317,7 +318,7 @@ impl Hypervisor for Qemu {
         require_base(plan).await?;
         let machine = Machine { machine_type: machine_type.to_owned(), ..self.machine.clone() };
         let marked = migration::mark_awaiting(&plan.run_directory);
-        marked.map_err(LaunchError::io("write into", &plan.run_directory))?;
+        marked.map_err(LaunchError::io("write to", &plan.run_directory))?;
         let vm = self.begin(&machine, plan, Beginning::Arrival { balloon }).await?;
         match async { migration::listen(&vm.monitor().await?).await }.await {
             Ok(state) => Ok(Awaiting { machine: Arc::new(vm), state }),
@@ -335,7 +336,7 @@ impl Hypervisor for Qemu {
         name: &str,
     ) -> Result<Option<Arc<dyn RunningVm>>, LaunchError> {
         let found = process::find(run_directory, name)
-            .map_err(LaunchError::io("look for the hypervisor of", run_directory))?;
+            .map_err(LaunchError::io("find the hypervisor of", run_directory))?;
         let Some(process) = found else {
             confinement::forget(run_directory).await;
             return Ok(None);
@@ -352,7 +353,8 @@ impl Hypervisor for Qemu {
             // Frozen, perhaps: it holds the disk all the same, and can still be killed.
             Err(error) => {
                 let pid = process.pid();
-                tracing::warn!(pid, %error, "a hypervisor of an earlier node does not answer");
+                tracing::warn!(pid, %error,
+                    "a hypervisor from a previous node process is not responding");
                 None
             }
         };
@@ -426,7 +428,7 @@ async fn newest_q35(program: &Path) -> Result<String, LaunchError> {
     let said = String::from_utf8_lossy(&said);
     alias_of_q35(&said).ok_or_else(|| LaunchError::ProgramFailed {
         program: program.display().to_string(),
-        last_words: "it knows no machine type q35".to_owned(),
+        last_words: "machine type q35 is not supported".to_owned(),
     })
 }
 

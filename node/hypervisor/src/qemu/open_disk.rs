@@ -1,16 +1,20 @@
-//! Disks of volumes that a QEMU process has open: a machine's, or one of `qemu-storage-daemon`, which has no
-//! guest.
+//! Operations on a volume disk that a QEMU process has open. The process is a VM or a
+//! `qemu-storage-daemon`, which has no guest.
 //!
 //! ```text
-//!  a guest writes it:  disk ◄── guest
-//!                       │ what is overwritten is copied first
+//!  with a guest:       disk ◄── guest
+//!                       │ copy before write
 //!                       ▼
 //!                      scratch, over the disk ──► export ──► NBD socket
-//!  nobody writes it:   disk ────────────────────► export ──► NBD socket
+//!  without a guest:    disk ────────────────────► export ──► NBD socket
 //! ```
-//! Promises: whatever an earlier node began here is ended by `hide` and `end_mirror`, and each step may be done
-//! twice. A scratch that cannot be written costs the backup, never a guest's write.
-//! Does not: keep two jobs of one disk apart.
+//!
+//! Guarantees:
+//! - `hide` and `end_mirror` also clean up operations that a previous node process started.
+//! - Every step is idempotent.
+//! - A scratch image that cannot be written fails the backup, never a guest write.
+//!
+//! The caller must serialise the jobs of one disk.
 
 use super::block_node::{self, Mirror, MirrorState, Node, SINCE};
 use super::nbd::Client;
@@ -46,7 +50,7 @@ pub struct QemuDisk {
     pub process: Process,
 }
 
-/// Who has the disk open.
+/// The kind of process that has the disk open.
 #[derive(Debug)]
 pub enum Process {
     Machine { image_tool: PathBuf },
@@ -126,7 +130,7 @@ impl OpenDisk for QemuDisk {
         tell: &(dyn Fn(Bytes, Bytes) + Send + Sync),
     ) -> Result<(), LaunchError> {
         let Process::Machine { image_tool } = &self.process else {
-            let reason = "no guest has the disk, so its file can be copied".to_owned();
+            let reason = "the disk is not attached to a VM, so it cannot be mirrored".to_owned();
             let command = MIRROR.to_owned();
             return Err(LaunchError::Monitor(MonitorError::Refused { command, reason }));
         };
@@ -134,7 +138,8 @@ impl OpenDisk for QemuDisk {
         let copy = node.copy(&self.serial);
         new_disk(image_tool, target, node.size).await?;
         crate::disk_links::mirror_begins(&self.run_directory, &self.serial, target)
-            .map_err(LaunchError::io("tell the keeper in", &self.run_directory))?;
+            .map_err(LaunchError::io(
+                "record the mirror target for the keeper in", &self.run_directory))?;
         let (file, direct) = direct::open(target, true).await?;
         let begin = async {
             let path = self.monitor.give(&copy, file).await?;
@@ -352,7 +357,7 @@ impl QemuDisk {
 pub async fn unstall(monitor: &Monitor) -> Result<(), MonitorError> {
     let shown = block_node::all_shown(monitor).await?;
     for serial in &shown {
-        tracing::warn!(disk = %serial, "a backup is broken off, for its machine could not write");
+        tracing::warn!(disk = %serial, "aborted a backup because the VM could not write");
         block_node::end(monitor, &block_node::shown(serial)).await?;
     }
     monitor.execute("cont", Value::Null).await?;
@@ -367,7 +372,7 @@ pub async fn unstall(monitor: &Monitor) -> Result<(), MonitorError> {
 pub async fn link_spool(datastore: &Path, run_directory: &Path) -> Result<(), LaunchError> {
     let (spool, link) = (datastore.join("spool"), run_directory.join(SPOOL));
     let made = tokio::fs::create_dir_all(&spool).await;
-    made.map_err(LaunchError::io("make directory", &spool))?;
+    made.map_err(LaunchError::io("create directory", &spool))?;
     match tokio::fs::symlink(&spool, &link).await {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
             Err(LaunchError::io("make", &link)(error))
@@ -389,6 +394,6 @@ async fn new_disk(image_tool: &Path, path: &Path, size: Bytes) -> Result<File, L
 }
 
 fn broke_off(error: Option<String>) -> MonitorError {
-    let reason = error.unwrap_or_else(|| "the copy is not complete".to_owned());
+    let reason = error.unwrap_or_else(|| "the disk copy is incomplete".to_owned());
     MonitorError::Refused { command: MIRROR.to_owned(), reason }
 }

@@ -1,4 +1,4 @@
-//! Blobs of a repository: layers and configs, down and up.
+//! Downloads and uploads a repository's blobs: layers and configs.
 
 use super::patience::Sending;
 use super::session::read_document;
@@ -10,7 +10,7 @@ use reqwest::header::{CONTENT_LENGTH, CONTENT_TYPE, LOCATION, RANGE};
 use reqwest::{Body, Method, Response, StatusCode, Url};
 use sha2::{Digest as _, Sha256};
 
-/// What became of the wish to have a blob in the registry.
+/// The result of starting a blob upload.
 pub enum Begun {
     /// It is there: taken from the other repository that was named.
     Mounted,
@@ -96,7 +96,7 @@ impl Session {
         }
         let location = response.headers().get(LOCATION).and_then(|value| value.to_str().ok());
         let url = location.and_then(|location| response.url().join(location).ok());
-        let url = url.ok_or_else(|| RegistryError::Answer("it says nowhere to send to".into()))?;
+        let url = url.ok_or_else(|| RegistryError::Answer("no upload location".into()))?;
         self.check_upload(response.url(), &url).await?;
         Ok(Begun::Upload(url))
     }

@@ -1,7 +1,10 @@
-//! Manifests of images and lists of them, of Docker and OCI.
+//! Image manifests and manifest lists, in Docker and OCI formats.
 //!
-//! Promises: a manifest is what its digest says; of a list the entry that fits linux/amd64 best is
-//! taken. Does not: read the first, unsigned-for-long format, which registries have given up.
+//! Guarantees:
+//! - A manifest matches its digest.
+//! - From a list, the best match for linux/amd64 is selected.
+//!
+//! The schema 1 format, which registries have dropped, is not supported.
 
 use super::platform::{Fit, PLATFORM, PlatformOf};
 use super::session::read_document;
@@ -74,7 +77,8 @@ impl Document {
         match (self.config, self.layers) {
             (Some(config), Some(layers)) => Ok(Manifest { digest, config, layers }),
             (None, _) | (_, None) => {
-                Err(RegistryError::Answer(format!("its manifest of {wanted} is of no image")))
+                Err(RegistryError::Answer(format!(
+                    "the manifest of {wanted} does not describe an image")))
             }
         }
     }
@@ -96,7 +100,7 @@ impl Fetched {
             return Err(RegistryError::Digest { what, expected });
         }
         let document: Document = serde_json::from_slice(body)
-            .map_err(|error| RegistryError::Answer(format!("its manifest of {wanted}: {error}")))?;
+            .map_err(|error| RegistryError::Answer(format!("manifest of {wanted}: {error}")))?;
         let stated = &document.media_type;
         let media_type = if stated.is_empty() { said } else { stated.clone() };
         Ok(Fetched { digest, size: body.len() as u64, media_type, document })
@@ -177,7 +181,7 @@ pub async fn distribution(session: &Session, wanted: &str) -> Result<Distributio
 /// `config` is the config document of an image.
 fn platform_of(config: &[u8]) -> Result<PlatformOf, RegistryError> {
     serde_json::from_slice(config)
-        .map_err(|error| RegistryError::Answer(format!("the image's config: {error}")))
+        .map_err(|error| RegistryError::Answer(format!("image config: {error}")))
 }
 
 /// A manifest as Docker Engine writes it, so that the same image has the same digest.

@@ -1,9 +1,15 @@
-//! Where a registry may send this node: its redirects, upload addresses and token services.
+//! Restricts the destinations that a registry can send this node to: redirects, upload URLs and
+//! token services.
 //!
-//! Tenants choose the registry, so its answers are untrusted, even on loopback, where a container
-//! can publish a port. Promises: a registry cannot choose a request to this host, where a caller
-//! without credentials may count as the local user, or to a link-local address; nor one in plain
-//! HTTP to another machine. Only `registries.insecure` makes exceptions.
+//! Tenants choose the registry, so its responses are untrusted. That includes registries on
+//! loopback, where a container can publish a port.
+//!
+//! Guarantees:
+//! - A registry cannot direct a request to this host, where a caller without credentials may count
+//!   as the local user.
+//! - It cannot direct a request to a link-local address, or over plain HTTP to another machine.
+//!
+//! Only `registries.insecure` makes exceptions.
 
 use super::{RegistryError, RegistryOptions};
 use berth_model::BlobDigest;
@@ -14,6 +20,7 @@ use std::error::Error;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
+/// The kind of request that a destination is checked for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Access {
     /// A redirected GET or HEAD, without credentials.
@@ -36,7 +43,7 @@ pub fn check(
     }
     let refuse = |reason: &str| {
         let origin = to.origin().ascii_serialization();
-        Err(RegistryError::Astray(format!("the registry leads to {origin}, {reason}")))
+        Err(RegistryError::Astray(format!("the registry points to {origin}, {reason}")))
     };
     let (Some((host, port)), Some((from_host, from_port))) = (authority(to), authority(from))
     else {
@@ -50,7 +57,7 @@ pub fn check(
             return refuse("which is this host or a link-local address");
         }
         if !options.is_insecure(&format!("{from_host}:{from_port}")) {
-            return refuse("which is this host; only an insecure registry may lead there");
+            return refuse("which is this host; only an insecure registry may point there");
         }
         // A tenant causes the same request by naming the target as the registry.
         let is_pull = access == Access::Download && is_near(from_host) && is_near(host);
@@ -93,7 +100,7 @@ fn is_blob(url: &Url) -> bool {
 }
 
 /// Looks names up for the HTTP client. It judges the addresses that are connected to, so a name
-/// cannot pass a check with one address and then resolve to another.
+/// name cannot pass with one address and then resolve to another.
 #[derive(Clone)]
 pub struct Lookup {
     /// Names that may have any address, also one of this host.
@@ -114,10 +121,11 @@ impl Lookup {
         let found = tokio::net::lookup_host((name, 0)).await?;
         let found: Vec<SocketAddr> = found.filter(|found| self.allows(name, found.ip())).collect();
         if found.is_empty() {
-            let outside = if self.confined.is_some() { ", or in no insecure network" } else { "" };
+            let outside = if self.confined.is_some() {
+                ", or outside every insecure network" } else { "" };
             let reason = format!(
-                "{name} is this host or next to it{outside}; if it is a registry, name it in \
-                 `registries.insecure`"
+                "{name} resolves to this host or a link-local address{outside}; if it is a \
+                 registry, add it to `registries.insecure`"
             );
             return Err(reason.into());
         }

@@ -1,4 +1,4 @@
-//! Questions to one repository: the way that answers is kept, and so is what was shown to get in.
+//! Requests to one repository. A session remembers the working route and its authorisation.
 
 use super::outward::Access;
 use super::patience::{self, Sending};
@@ -15,10 +15,10 @@ use std::sync::{Mutex, PoisonError};
 /// Tags that one repository may list.
 const TAGS_MAX: usize = 10_000;
 
-/// Makes a request for a way, by its client and base.
+/// Builds a request from a route's HTTP client and base URL.
 type Make<'a> = &'a (dyn Fn(&Client, &str) -> RequestBuilder + Send + Sync);
 
-/// What a session may do.
+/// The operations that a session may perform.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Purpose {
     Pull,
@@ -50,6 +50,7 @@ impl Purpose {
     }
 }
 
+/// An authorised connection to one repository.
 pub struct Session {
     ways: Vec<Way>,
     /// The first that is still worth asking.
@@ -89,7 +90,7 @@ impl Session {
             pages += 1;
             // Pages may be empty, without an end.
             if tags.len().max(pages) > TAGS_MAX {
-                let reason = format!("it lists more than {TAGS_MAX} tags; name the one wanted");
+                let reason = format!("the repository has more than {TAGS_MAX} tags; specify a tag");
                 return Err(RegistryError::Answer(reason));
             }
         }
@@ -159,7 +160,8 @@ impl Session {
                 Err(error) => error,
             };
             let Some(delay) = retry::delay(&error, retries) else { return Err(error) };
-            tracing::info!(registry = self.repository.registry, %error, ?delay, "registry is busy");
+            tracing::info!(registry = self.repository.registry, %error, ?delay,
+                "registry is busy; retrying");
             tokio::time::sleep(delay).await;
             retries += 1;
         }
@@ -173,7 +175,7 @@ impl Session {
         sending: Option<&Sending>,
     ) -> Result<Response, RegistryError> {
         let first = self.chosen.load(Ordering::Relaxed);
-        let mut trouble = RegistryError::Answer("there is no way to it".into());
+        let mut trouble = RegistryError::Answer("no address to try".into());
         for (number, way) in self.ways.iter().enumerate().skip(first) {
             if number != first && !way.is_allowed().await {
                 continue;
@@ -260,7 +262,7 @@ fn tags_of(page: &[u8]) -> Result<Vec<String>, RegistryError> {
         tags: Option<Vec<String>>,
     }
     let page: Page = serde_json::from_slice(page)
-        .map_err(|error| RegistryError::Answer(format!("its list of tags: {error}")))?;
+        .map_err(|error| RegistryError::Answer(format!("tag list: {error}")))?;
     Ok(page.tags.unwrap_or_default())
 }
 
@@ -278,7 +280,7 @@ fn found_in(answer: &[u8]) -> Result<Vec<FoundRepository>, RegistryError> {
         is_official: Option<bool>,
     }
     let answer: Answer = serde_json::from_slice(answer)
-        .map_err(|error| RegistryError::Answer(format!("what it found: {error}")))?;
+        .map_err(|error| RegistryError::Answer(format!("search results: {error}")))?;
     let found = answer.results.unwrap_or_default().into_iter().map(|entry| FoundRepository {
         name: entry.name,
         description: entry.description.unwrap_or_default(),

@@ -1,6 +1,6 @@
 //! Sends the HTTP requests for one registry and follows their redirects.
 //!
-//! Promises: [`outward`] approves each redirect before it is followed. `Authorization` is dropped
+//! Guarantees: [`outward`] approves each redirect before it is followed. `Authorization` is dropped
 //! for good when a redirect leaves the origin of the first request.
 
 use super::outward::{self, Access};

@@ -1,12 +1,18 @@
-//! Processes beside a container's main one, for clients: create, start, look, resize.
+//! Execs: creates, starts, inspects and resizes additional processes in a container.
 //!
 //! ```text
 //!  Create ─► Created ─ Start ─► Starting ─► Running ─► Ended     kept in memory, see [`Execs`]
 //!                        └─ attached: output and stdin over this stream, at the client's pace
 //! ```
-//! Promises: the end of one is known as long as it is remembered, also when its client left before;
-//! a client that leaves ends stdin, not the process; of a run that moves, clients are told where to go on or to ask,
-//! see `moving`. Does not: survive this process: an exec of an earlier one runs on, and nobody can ask for it any more.
+//!
+//! Guarantees:
+//! - An exec's exit code is available while the exec is remembered, even if its client has
+//!   disconnected.
+//! - A disconnect closes stdin but does not end the process.
+//! - If the run migrates, clients are redirected (see `moving`).
+//!
+//! Exec state does not survive a node restart. The process keeps running but can no longer be
+//! queried.
 
 mod moving;
 mod remembered;
@@ -28,7 +34,7 @@ use bytes::Bytes;
 
 const SIGKILL: u8 = 9;
 
-/// An exec from its creation or one move to the next.
+/// An exec's stay on one host, from its creation or a migration to the next migration.
 #[derive(Clone, Copy)]
 struct Leg {
     container: ContainerId,
@@ -36,7 +42,7 @@ struct Leg {
     number: u64,
 }
 
-/// A process that is being started, or has come from another host.
+/// A process that is starting, or has arrived from another host.
 struct Started {
     leg: Leg,
     exec: Exec,
@@ -208,7 +214,7 @@ async fn until_start(heard: &mut ExecHeard) -> Option<StartFailure> {
             Some(FromExec::StartFailed(failure)) => return Some(failure),
             Some(FromExec::Output { .. } | FromExec::StdinCredit { .. }) => {}
             Some(FromExec::Exited(_)) | None => {
-                let text = "the container ended meanwhile".to_owned();
+                let text = "the container stopped before the exec started".to_owned();
                 return Some(StartFailure { code: 128, text });
             }
         }
@@ -292,7 +298,7 @@ pub async fn pump_input(
         };
         let untaken = match heard {
             Ok(Some(ToNode::Data(data))) if data.len() > DATA_MAX => {
-                return Err(Close::Failed("a piece of stdin is over 256 KiB".into()));
+                return Err(Close::Failed("a stdin chunk exceeds 256 KiB".into()));
             }
             Ok(Some(ToNode::Data(data))) => {
                 let mut rest = Bytes::from(data);
@@ -300,7 +306,8 @@ pub async fn pump_input(
                 written.ok_or(Close::Gone)?.err().map(|_| ToNode::Data(rest.into()))
             }
             Ok(Some(ToNode::Eof)) => stdin.close().await.err().map(|_| ToNode::Eof),
-            Ok(Some(ToNode::Request(_))) => return Err(Close::Failed("asked twice".into())),
+            Ok(Some(ToNode::Request(_))) => return Err(Close::Failed(
+                "unexpected second request on the stream".into())),
             Ok(None) | Err(_) => return Err(Close::Gone),
         };
         // Else it is over, and its output goes on to its end.

@@ -1,16 +1,20 @@
-//! Jobs of volumes, each as the volume's record has it: snapshots, backups, and what puts them back.
+//! Runs the job in a volume's record: snapshots, backups, restores and moves.
 //!
 //! ```text
-//!  leader ── VolumeAsk::Work ──► carry_out ──► OpenDisk: in the machine that has the disk, or in a process
-//!         ◄── JobReport ───────      │         for this alone
-//!                                    └───────► BackupStore
+//!  leader ── VolumeAsk::Work ──► job ──► OpenDisk: in the VM that has the disk,
+//!         ◄── JobReport ───────   │                or in a storage daemon
+//!                                 └────► BackupStore
 //! ```
-//! Promises: a job may be cut short after each step and be asked for again, of any host; what an attempt left
-//! in the process that has the disk is ended by the next one, and where the client leaves, at once. Of the jobs of
-//! one volume each waits for its turn, see `turn`. Does not: remember anything of a job. What there is by now the
-//! disk tells, and the store.
 //!
-//! `stored` has the jobs that need a store, `reverting` and `moving` what their names say.
+//! `stored` has the jobs that need a backup store, `reverting` has reverts, and `moving` has moves.
+//!
+//! Guarantees:
+//! - A job can be interrupted after any step and retried on any host.
+//! - The next attempt cleans up what an earlier one left in the process that has the disk. If the
+//!   client disconnects, the clean-up happens at once.
+//! - The jobs of one volume run one at a time (see `turn`).
+//!
+//! No job state is kept here. The disk and the store show a job's progress.
 
 pub(super) mod moving;
 mod report;
@@ -43,10 +47,10 @@ use tokio::time::Instant;
 /// files does.
 const DISK_PATIENCE: Duration = Duration::from_secs(8);
 const DISK_RETRY: Duration = Duration::from_millis(250);
-pub(crate) const CANCELLED: &str = "it was cancelled";
-const TOO_LATE: &str = "it was cancelled; the disk may have been changed before that";
+pub(crate) const CANCELLED: &str = "the job was cancelled";
+const TOO_LATE: &str = "the job was cancelled, but the disk may already have been changed";
 
-/// Why a job is not done.
+/// The reason a job did not complete.
 #[derive(Debug)]
 pub(crate) enum Trouble {
     /// This is its end.
@@ -69,9 +73,9 @@ pub(crate) fn again(error: impl Error + 'static) -> Trouble {
     Trouble::Again(with_causes(&error))
 }
 
-/// A note for people.
+/// The result of a job, with a note for the user.
 pub(crate) type Done = Result<String, Trouble>;
-/// With the disk's snapshots, if it was looked at.
+/// A job's result, with the disk's snapshots if they were read.
 type Told = (Done, Option<Vec<VolumeSnapshot>>);
 
 /// Does what `volume.job` says. `None`: it is to be asked for again, as when the machine ended meanwhile.
@@ -99,7 +103,7 @@ pub async fn carry_out(
         Err(Trouble::Failed(why)) if !client.has_left() => JobState::Failed { why },
         Err(Trouble::Failed(why) | Trouble::Again(why)) => {
             let work = work.name();
-            tracing::info!(volume = %volume.id, work, why, "a volume's job is to be asked for again");
+            tracing::info!(volume = %volume.id, work, why, "volume job must be retried");
             return None;
         }
     };
@@ -115,6 +119,7 @@ async fn run_of(
     run.map(Some).ok_or_else(|| Trouble::Again(format!("container VM {container} has ended")))
 }
 
+/// One attempt at a volume job.
 pub(crate) struct Job<'a> {
     around: &'a Surroundings,
     pub volume: &'a Volume,
@@ -174,7 +179,8 @@ impl Job<'_> {
                     break;
                 }
                 if self.client.has_left() || Instant::now() >= until {
-                    return Err(Trouble::Again("an earlier job of it still goes on".to_owned()));
+                    return Err(Trouble::Again(
+                        "an earlier job on the volume is still running".to_owned()));
                 }
                 tokio::time::sleep(DISK_RETRY).await;
             }
@@ -257,7 +263,7 @@ impl Job<'_> {
     async fn open(&self, ways: &[bool]) -> Result<Option<Box<dyn OpenDisk>>, Trouble> {
         let is_there = self.has_disk().await?;
         if let Some(run) = &self.run {
-            let gone = || Trouble::Again("the machine that had the disk is gone".to_owned());
+            let gone = || Trouble::Again("the VM that had the disk open has stopped".to_owned());
             let machine = run.machine().ok_or_else(gone)?;
             let disk = machine.disk(self.volume.id).await.map_err(|error| {
                 // It would say so again, as of a disk with more snapshots than anybody takes.
@@ -280,7 +286,7 @@ impl Job<'_> {
                 }
             }
             if self.client.has_left() || Instant::now() >= until {
-                return Err(Trouble::Again("its disk is in use".to_owned()));
+                return Err(Trouble::Again("the volume's disk is in use".to_owned()));
             }
             tokio::time::sleep(DISK_RETRY).await;
         }
@@ -299,7 +305,7 @@ impl Job<'_> {
             }
             match markers::moved_to(&home)? {
                 Some(other) if goal != Some(other) => {
-                    Err(io::Error::other(format!("it was moved to {other}")))
+                    Err(io::Error::other(format!("the volume was moved to {other}")))
                 }
                 Some(_) | None => home.join(DISK_FILE).try_exists(),
             }
@@ -358,13 +364,15 @@ impl Job<'_> {
     fn folder(&self) -> Result<&str, Trouble> {
         match &self.volume.place {
             VolumePlace::Disk { datastore: _, folder } => Ok(folder),
-            VolumePlace::Nfs { .. } => Err(Trouble::Failed("it is no disk".to_owned())),
+            VolumePlace::Nfs { .. } => Err(Trouble::Failed(
+                "the volume is not a disk volume".to_owned())),
         }
     }
 
     /// Where its record has it.
     pub fn home(&self) -> Result<PathBuf, Trouble> {
-        let datastore = self.volume.datastore().ok_or_else(|| "it is no disk".to_owned())?;
+        let datastore = self.volume.datastore().ok_or_else(||
+            "the volume is not a disk volume".to_owned())?;
         Ok(self.place_on(datastore)?.1)
     }
 
@@ -379,10 +387,11 @@ impl Job<'_> {
     pub fn missing(&self) -> String {
         match self.volume.state {
             VolumeState::Planned => {
-                "it has no disk yet; start a container with it first".to_owned()
+                "the volume has no disk yet; start a container with it first".to_owned()
             }
             VolumeState::Ready | VolumeState::Removing => {
-                "its disk is missing; is its datastore complete?".to_owned()
+                "the volume's disk is missing; check that its datastore is mounted and \
+                 intact".to_owned()
             }
         }
     }

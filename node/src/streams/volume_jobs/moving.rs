@@ -1,15 +1,22 @@
-//! A volume that goes to another datastore.
+//! Moves a volume to another datastore.
 //!
 //! ```text
-//!  the new directory, with the owner ─► a copy of the disk ─► halt, if a machine has it
-//!     ─► `moved.json` in the old one: from here on the copy is the volume
-//!     ─► `volume.json` in the new one ─► the machine goes on with the copy
+//!  create the new directory and owner ─► copy the disk ─► pause the VM, if one has the disk
+//!     ─► `moved.json` in the old directory: the copy is now the volume
+//!     ─► `volume.json` in the new directory ─► the VM resumes on the copy
 //! ```
-//! Promises: at any moment one of the two disks is the volume, and has all that was written; whoever finds the
-//! move half done can tell which. Before `moved.json` it can be given up, behind it only be finished, unless the
-//! copy breaks off before the machine has it: then the old disk is the volume again, see [`take_back`]. Only if
-//! the node and the machine both fail between `moved.json` and the end can the copy lack writes: those of the
-//! seconds since another node let the machine go on. Does not: delete the old disk. That is a job of its own.
+//!
+//! Guarantees:
+//! - At any moment, one of the two disks is the volume and has every write. The files show which
+//!   one.
+//! - Before `moved.json` the move can be aborted, and after it the move can only be finished. The
+//!   exception is a copy that fails before the VM has switched to it. The old disk then becomes the
+//!   volume again (see [`take_back`]).
+//!
+//! The copy can lack writes in one case: both the node and the VM fail between `moved.json` and the
+//! end. The lost writes are those of the seconds since another node process resumed the VM.
+//!
+//! A separate job deletes the old disk.
 
 use crate::streams::volume_jobs::{CANCELLED, Done, Job, Trouble, blocking, failed};
 use crate::volumes::job_client::Client;
@@ -78,7 +85,8 @@ pub(crate) async fn take_back(job: &Job<'_>, to: DatastoreId) -> Result<(), Trou
     if let Ok(described) = described
         && let Err(error) = blocking(move || fs::remove_file(described)).await
     {
-        tracing::warn!(volume = %job.volume.id, %error, "a copy that broke off may be left");
+        tracing::warn!(volume = %job.volume.id, %error,
+            "cannot clean up an incomplete copy of the volume");
     }
     Ok(())
 }
@@ -87,7 +95,7 @@ pub(crate) async fn take_back(job: &Job<'_>, to: DatastoreId) -> Result<(), Trou
 fn begin(datastore: &Datastore, old: &Path, new: &Path) -> io::Result<()> {
     if new.join(DESCRIPTION_FILE).try_exists()? && moved_to(new)?.is_none() {
         let new = new.display();
-        let text = format!("something lies at {new} already; adopt or delete it");
+        let text = format!("{new} already holds a volume; adopt or delete it");
         return Err(io::Error::other(text));
     }
     crate::volumes::delete(datastore.throw_away(new)?)?;
@@ -114,7 +122,8 @@ async fn fill(
     if !snapshots.is_empty() {
         let names: Vec<&str> = snapshots.iter().map(|snapshot| snapshot.name.as_str()).collect();
         let names = names.join(", ");
-        let why = format!("its snapshots {names} move only while no container has it");
+        let why = format!("the volume has snapshots ({names}), which can be moved only while no \
+            container uses it");
         return Err(Trouble::Failed(why));
     }
     let tell = |done: Bytes, all: Bytes| client.tell(done, all);
@@ -128,7 +137,7 @@ async fn fill(
 /// Copies all but holes.
 async fn copy_file(from: PathBuf, to: PathBuf, client: &Client) -> Result<(), String> {
     let shown = to.display().to_string();
-    let failed = |error: io::Error| format!("cannot copy its disk to {shown}: {error}");
+    let failed = |error: io::Error| format!("cannot copy the disk to {shown}: {error}");
     let open = move || {
         let (from, to) = (File::open(from)?, File::create_new(to)?);
         let size = from.metadata()?.len();

@@ -1,7 +1,8 @@
-//! Jobs that need a backup store.
+//! Volume jobs that need a backup store.
 //!
-//! A backup leaves a mark in the disk, `store/backup`, which tells what changed since. The next one to this store
-//! follows it, if the mark is good and the backup still there; else it is a full one, and its note says why.
+//! A backup leaves a dirty bitmap named `store/backup` in the disk. The next backup to that store
+//! is incremental if the bitmap is valid and the earlier backup still exists. Otherwise it is a
+//! full backup, and its note gives the reason.
 
 use super::{CANCELLED, Done, Job, TOO_LATE, Trouble, blocking, failed, reverting};
 use crate::volumes::backups::BackupStore;
@@ -100,12 +101,12 @@ impl Job<'_> {
                 Err(error) => return Ok((None, unreadable(name, &error))),
             };
             if is_own {
-                let why = "a full backup: since the last one the disk was not closed in order, or was \
-                           reverted or restored, or that one was deleted";
+                let why = "a full backup, because the previous backup was deleted, or the disk has \
+                    since been reverted, restored or closed uncleanly";
                 return Ok((None, why.to_owned()));
             }
         }
-        Ok((None, format!("a full backup, for {store} has none that it could follow")))
+        Ok((None, format!("a full backup, because {store} has no backup to base it on")))
     }
 
     pub(super) async fn restore(&self, store: &str, backup: &str) -> Done {
@@ -154,7 +155,7 @@ impl Job<'_> {
 
     pub(super) async fn drop_backup(&self, store: &str, backup: &str) -> Done {
         if self.cancelled {
-            let why = "it was cancelled; the backup may have been deleted before that";
+            let why = "the job was cancelled, but the backup may already have been deleted";
             return Err(Trouble::Failed(why.to_owned()));
         }
         let (backups, endpoint) = (self.around.backups.get(store)?, self.volume.endpoint());

@@ -1,4 +1,5 @@
-//! What the actor does for a migration: lends its machine to it, and takes the run back, up, or leave of it.
+//! The actor's part in a migration: hands its VM to the migration, then resumes, takes over or
+//! releases the run.
 
 use super::VmActor;
 use crate::vm::guest_link::{self, Request};
@@ -19,7 +20,7 @@ use std::time::Duration;
 /// Between attempts to find a machine, and to have one go on.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// What has to be decided before a run that this node did not start counts as its own.
+/// A migration to resolve before the actor owns a run that this node process did not start.
 pub enum Unsettled {
     /// It is to come; with where its image's base disk would be on each datastore.
     Ordered(Migration, BTreeMap<DatastoreId, PathBuf>),
@@ -119,7 +120,7 @@ impl VmActor {
         let (container, side) = (self.settings.container, part.side.name());
         let order = &part.order;
         tracing::info!(%container, number = %order.number, side, from = %order.from, to = %order.to,
-            "migration begins");
+            "migration started");
         self.migrated = Some(order.number);
         self.whereabouts.send_replace(Whereabouts::Open);
         self.ends.send_replace(false);
@@ -132,11 +133,13 @@ impl VmActor {
         let (container, number, side) = (self.settings.container, part.order.number, part.side);
         match decision {
             Decision::Moved => {
-                tracing::info!(%container, %number, side = side.name(), ?cost, "run has moved");
+                tracing::info!(%container, %number, side = side.name(), ?cost,
+                    "migration completed");
             }
             Decision::Stayed => {
                 let reason = &outcome.reason;
-                tracing::warn!(%container, %number, side = side.name(), reason, "run has stayed");
+                tracing::warn!(%container, %number, side = side.name(), reason,
+                    "migration aborted; the run stays on the source");
             }
         }
         self.metrics.migration_ended(side.name(), decision.word());
@@ -192,7 +195,8 @@ async fn find(hypervisor: &dyn Hypervisor, plan: &LaunchPlan) -> Option<Arc<dyn 
             Ok(machine) => return machine,
             Err(error) => {
                 let container = plan.container;
-                tracing::error!(%container, %error, "cannot find out what is left of a run");
+                tracing::error!(%container, %error,
+                    "cannot determine the state of an existing run; will retry");
                 tokio::time::sleep(RETRY).await;
             }
         }

@@ -1,5 +1,5 @@
-//! What the actor does with its run's volumes: claims them before the guest mounts them, and gives them room
-//! while it runs.
+//! The actor's volume operations: claims volumes before the guest mounts them, and grows them
+//! during the run.
 
 use super::{VmActor, Wishes};
 use crate::vm::guest_link::Request;
@@ -78,7 +78,7 @@ async fn keep_grown(
                 continue;
             }
             if let Err(error) = machine.grow(disk).await {
-                tracing::warn!(%container, %volume, %error, "a volume cannot grow yet");
+                tracing::warn!(%container, %volume, %error, "cannot grow a volume; will retry");
                 all = false;
                 continue;
             }

@@ -1,4 +1,5 @@
-//! What comes from the agent: answers go to those who asked, and the rest is news.
+//! Inbound messages from the guest agent. Responses go to their requesters, and everything else
+//! becomes an event.
 
 use super::{Link, News, Over};
 use berth_model::VolumeId;
@@ -25,7 +26,7 @@ impl Link {
                     None
                 }
                 Ok(message) => self.understand(message),
-                Err(error) => Some(News::Broken(format!("a message that is none: {error}"))),
+                Err(error) => Some(News::Broken(format!("invalid message: {error}"))),
             };
             let Some(heard) = heard else { continue };
             let broken = matches!(heard, News::Broken(_));

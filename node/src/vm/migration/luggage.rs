@@ -1,10 +1,12 @@
-//! What each side does for the disks and files that go along, see [`berth_model::migration::Copies`].
+//! Storage migration: each side's handling of the disks and files that move with a run (see
+//! [`berth_model::migration::Copies`]).
 //!
 //! ```text
-//!  files ─► the target's machine starts ─► disks, until they are in step ─► memory ─► halt ─► the rest of the log
+//!  files ─► target VM starts ─► disks, until in sync ─► memory ─► pause ─► rest of the log
 //! ```
-//! Promises: where nothing goes along, nothing is said or done. Does not: delete what the source has; the cell has
-//! that done when it knows of the move.
+//!
+//! A migration without storage exchanges no messages here. The source's files are deleted later, on
+//! the cell's order, once the cell knows of the move.
 
 use super::files::{self, BASE_COMING, FULL, Incoming, Outgoing, unwritten};
 use super::passage::out_of_turn;
@@ -30,14 +32,14 @@ use twins::{Room, Twin};
 /// Between looks whether the copies are in step, at each of which the target is to answer.
 const LOOK: Duration = Duration::from_millis(100);
 
-/// The source's part.
+/// The source's side of a storage migration.
 pub(super) struct Packing {
     settings: Arc<VmSettings>,
     order: MigrationOrder,
     files: Outgoing,
 }
 
-/// The target's part.
+/// The target's side of a storage migration.
 pub(super) struct Unpacking {
     settings: Arc<VmSettings>,
     copies: Copies,
@@ -197,7 +199,7 @@ impl Unpacking {
             if matches!(error, LaunchError::DatastoreFull(_)) {
                 return FULL.to_owned();
             }
-            format!("the target cannot make its disks: {error}")
+            format!("the target cannot create the disks: {error}")
         })
     }
 
@@ -239,7 +241,8 @@ impl Unpacking {
         let (container, rooms) = (self.settings.container, self.rooms);
         let removed = off_thread(move || rooms.into_iter().try_for_each(Room::give_up)).await;
         if let Err(error) = removed {
-            tracing::warn!(%container, %error, "the copy of a volume is left for its clean-up");
+            tracing::warn!(%container, %error,
+                "cannot remove the mirror copy of a volume; leaving it for later clean-up");
         }
     }
 }
@@ -253,7 +256,8 @@ impl Party {
             if copies.of_volume(volume).is_some()
                 && let Err(error) = off_thread(move || twins::has_come(&disk)).await
             {
-                tracing::warn!(%container, %volume, %error, "a volume that came is not described");
+                tracing::warn!(%container, %volume, %error,
+                    "cannot write the description of a migrated volume");
             }
         }
     }
@@ -267,7 +271,7 @@ fn disks(copies: &Copies) -> Vec<CopiedDisk> {
 
 fn all_of(twins: &[Twin], copies: &Copies) -> Result<Vec<Twin>, String> {
     let are_all = twins.len() == copies.volumes.len();
-    are_all.then(|| twins.to_vec()).ok_or_else(|| "a volume's datastore is not reached".to_owned())
+    are_all.then(|| twins.to_vec()).ok_or_else(|| "a volume's datastore is unreachable".to_owned())
 }
 
 async fn keep(conduit: &mut Conduit) -> Result<(), String> {
@@ -276,7 +280,8 @@ async fn keep(conduit: &mut Conduit) -> Result<(), String> {
 }
 
 fn mirroring(machine: &dyn RunningVm) -> Result<&dyn Mirroring, String> {
-    machine.mirroring().ok_or_else(|| "this hypervisor copies no disks".to_owned())
+    machine.mirroring().ok_or_else(||
+        "this hypervisor does not support storage migration".to_owned())
 }
 
 /// A hypervisor tells of a full datastore only in words.
@@ -285,6 +290,6 @@ fn not_copied(error: MonitorError) -> String {
     if text.contains("No space left") {
         FULL.to_owned()
     } else {
-        format!("a disk is not copied: {text}")
+        format!("cannot copy a disk: {text}")
     }
 }

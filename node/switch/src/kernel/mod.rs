@@ -1,20 +1,25 @@
-//! The driver that lets the kernel carry frames between guests; all else stays the switch's.
+//! The kernel driver: the kernel forwards frames between guests, and the switch handles everything
+//! else.
 //!
 //! ```text
-//!  machine A ─ tap b0… ┐                      ┌ vxlan bx7 ══ other hosts that have one
-//!  machine B ─ tap b0… ┼─ bridge bn7 (net 7) ─┤
-//!                      └──────────────────────┴ trunk tap bg7 ─► Wires: gateway, names, tunnel
+//!  VM A ─ tap b0… ┐                      ┌ vxlan bx7 ══ other hosts with this driver
+//!  VM B ─ tap b0… ┼─ bridge bn7 (net 7) ─┤
+//!                 └──────────────────────┴ trunk tap bg7 ─► datapath: gateway, DNS, tunnel
 //! ```
-//! | file | holds |
-//! |---|---|
-//! | `plan` | what the kernel is to have; pure |
-//! | `links`, `seen` | bridges, ports, neighbours; what there is of them |
-//! | `filter` | who may send what to whom |
-//! | `tap`, `packet_socket` | frames out of and into interfaces |
-//! | `limits` | rates, where `filter` does not see frames |
 //!
-//! Promises: frames between machines whose first NICs share a network pass also while no process of
-//! ours runs; a port is guarded before it is one. Does not: know gateways, names or ports.
+//! | module | purpose |
+//! |---|---|
+//! | `plan` | the desired kernel state; pure |
+//! | `links`, `seen` | configure and read bridges, ports and neighbours |
+//! | `filter` | nftables rules |
+//! | `tap`, `packet_socket` | frame I/O on interfaces |
+//! | `limits` | rate limits for frames that `filter` does not see |
+//!
+//! Guarantees:
+//! - VMs whose first NICs share a network can communicate while no berth process is running.
+//! - Filter rules are in place before a tap joins a bridge.
+//!
+//! The driver knows nothing of gateways, DNS or published ports.
 
 pub mod filter;
 mod limits;
@@ -48,6 +53,7 @@ const FRAME_MAX: usize = 4096;
 /// Whether rules for packets also see frames that pass a bridge.
 const BRIDGES_ARE_FILTERED: &str = "/proc/sys/net/bridge/bridge-nf-call-iptables";
 
+/// The driver that configures kernel forwarding.
 pub struct Kernel {
     /// For the tasks that read trunks.
     own: Weak<Kernel>,
@@ -69,7 +75,7 @@ pub struct Kernel {
     _working: Task,
 }
 
-/// What was told last.
+/// The most recently requested state.
 #[derive(Default)]
 struct Wanted {
     fabric: Option<Arc<Fabric>>,
@@ -80,6 +86,7 @@ struct Wanted {
     is_done: bool,
 }
 
+/// The state of the nftables filter.
 #[derive(Default)]
 struct Guarding {
     /// `None` as long as there was nobody to guard.
@@ -87,7 +94,7 @@ struct Guarding {
     holds: Guards,
 }
 
-/// A trunk that is read.
+/// A trunk that is being read.
 struct Line {
     trunk: Arc<Trunk>,
     reading: Task,
@@ -130,11 +137,11 @@ impl Kernel {
         if has_begun || !plan.bridges.is_empty() {
             // Who leaves a bridge is guarded until it has, and who comes before it does.
             self.guard(&plan.guards, true)
-                .map_err(|error| format!("cannot guard taps: {error}"))?;
+                .map_err(|error| format!("cannot install filter rules for taps: {error}"))?;
             self.open_trunks(&plan).map_err(|error| format!("cannot open a trunk: {error}"))?;
             self.links.follow(&plan).await.map_err(|error| with_causes(&error))?;
             self.guard(&plan.guards, false)
-                .map_err(|error| format!("cannot guard taps: {error}"))?;
+                .map_err(|error| format!("cannot install filter rules for taps: {error}"))?;
         } else {
             self.links.sweep().await.map_err(|error| with_causes(&error))?;
         }
@@ -309,7 +316,7 @@ async fn work(kernel: Weak<Kernel>, news: Arc<Notify>) {
         if let Some(trouble) = &trouble
             && said.as_ref() != Some(trouble)
         {
-            tracing::warn!(trouble, "the kernel does not carry all frames yet");
+            tracing::warn!(trouble, "cannot fully configure kernel forwarding; will retry");
         }
         said = trouble;
     }
@@ -322,7 +329,7 @@ async fn read(trunk: Arc<Trunk>, number: u32, kernel: Weak<Kernel>) {
         let length = match trunk.read(&mut room).await {
             Ok(length) => length,
             Err(error) => {
-                tracing::warn!(%error, number, "trunk of a network broke");
+                tracing::warn!(%error, number, "cannot read from a network's trunk");
                 return;
             }
         };
@@ -335,8 +342,8 @@ async fn read(trunk: Arc<Trunk>, number: u32, kernel: Weak<Kernel>) {
 fn tell_of_other_rules() {
     if std::fs::read_to_string(BRIDGES_ARE_FILTERED).is_ok_and(|text| text.trim() == "1") {
         tracing::info!(
-            "iptables of this host see frames between container VMs; if they refuse them, allow \
-             them with `iptables -I FORWARD -m physdev --physdev-is-bridged -j ACCEPT`"
+            "this host's iptables rules apply to traffic between container VMs; if they drop it, \
+             allow it with `iptables -I FORWARD -m physdev --physdev-is-bridged -j ACCEPT`"
         );
     }
 }

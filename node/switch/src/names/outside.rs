@@ -1,6 +1,7 @@
-//! Passes questions about the outside on, as they are, to name servers that the host reaches.
+//! Forwards queries for outside names, unchanged, to name servers that the host can reach.
 //!
-//! Each question has a socket and a number of its own, so that nobody answers it who did not see it.
+//! Each query uses its own socket and message id, so an off-path attacker cannot forge the
+//! response.
 
 use super::kept::{KeptAnswers, Question};
 use hickory_proto::op::{Header, MessageType, Query, ResponseCode};
@@ -23,6 +24,7 @@ const PENDING_ALL: usize = 512;
 /// As the resolver of libc.
 const SERVERS_MAX: usize = 3;
 
+/// The DNS forwarder.
 pub struct Outside {
     resolv_conf: PathBuf,
     port: u16,
@@ -74,7 +76,7 @@ impl Outside {
             match self.ask_one(server, query, stream).await {
                 Ok(answer) if helps(&answer) => return Some(answer),
                 Ok(answer) => helpless = Some(answer),
-                Err(error) => tracing::debug!(%server, %error, "name server does not answer"),
+                Err(error) => tracing::debug!(%server, %error, "DNS query failed"),
             }
         }
         helpless
@@ -117,12 +119,13 @@ async fn by_udp(server: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
 
 async fn by_tcp(server: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
     let invalid = |text: &str| io::Error::new(io::ErrorKind::InvalidData, text.to_owned());
-    let length = u16::try_from(query.len()).map_err(|_| invalid("question is too long"))?;
+    let length = u16::try_from(query.len()).map_err(|_| invalid("DNS query is too long"))?;
     let mut stream = TcpStream::connect(server).await?;
     stream.write_all(&[&length.to_be_bytes(), query].concat()).await?;
     let mut answer = vec![0; stream.read_u16().await?.into()];
     stream.read_exact(&mut answer).await?;
-    if answers(query, &answer) { Ok(answer) } else { Err(invalid("answer is to something else")) }
+    if answers(query, &answer) { Ok(answer) } else { Err(invalid(
+        "DNS response does not match the query")) }
 }
 
 fn answers(query: &[u8], answer: &[u8]) -> bool {
@@ -158,7 +161,7 @@ fn name_servers(text: &str) -> Vec<IpAddr> {
     if servers.is_empty() { vec![Ipv4Addr::LOCALHOST.into()] } else { servers }
 }
 
-/// A question under way, from the first server to the last.
+/// A query in progress, across all servers tried.
 struct Turn<'a> {
     pending: &'a Mutex<BTreeMap<String, usize>>,
     cable: String,

@@ -1,12 +1,14 @@
-//! Container networks: those of the building, as this switch reaches them.
+//! Connects the switch to external networks, which container networks are built on.
 //!
 //! ```text
-//! Wires ──► Uplinks::send ──► a tap each ── the building's bridge
-//!       ◄── take_from_uplink ◄──┘
+//! datapath ──► Uplinks::send ──► one tap per network ── the external network's bridge
+//!          ◄── take_from_uplink ◄──┘
 //! ```
-//! Promises: a network that cannot be reached now is tried again, and holds up no other. Does not:
-//! make networks there, nor answer for them; nor see what goes from one port of that bridge to
-//! another, but for frames to all.
+//!
+//! An unreachable network is retried and does not block the others.
+//!
+//! The switch neither creates external networks nor provides services on them. It does not see
+//! traffic between other ports of the bridge, except broadcasts.
 
 mod dhcp;
 
@@ -79,8 +81,10 @@ impl Uplinks {
         let mut missed = self.missed.lock().unwrap_or_else(PoisonError::into_inner);
         for Outer { uplink, .. } in networks {
             if !self.uplinks.contains_key(uplink) && missed.insert(uplink.clone()) {
-                let advice = "name it in `uplinks` of the switch, or not in `networks` of the node";
-                tracing::warn!(uplink, advice, "container VMs do not reach their network");
+                let advice = "add the uplink to the switch's `uplinks`, or remove it from the \
+                    node's `networks`";
+                tracing::warn!(uplink, advice,
+                    "unknown uplink; container VMs cannot reach their network");
             }
         }
     }
@@ -138,7 +142,8 @@ impl Uplink {
             };
             if said.as_ref() != Some(&trouble) {
                 let uplink = &self.name;
-                tracing::warn!(uplink, trouble, "network of the building is not reached yet");
+                tracing::warn!(uplink, trouble,
+                    "cannot connect to the external network; will retry");
                 said = Some(trouble);
             }
             tokio::time::sleep(PERIOD).await;
@@ -179,9 +184,9 @@ async fn open(uplink: &str, options: &UplinkOptions) -> Result<Trunk, String> {
         return Trunk::open(tap).map_err(|error| format!("cannot open tap {tap}: {error}"));
     }
     let name = tap_name(uplink);
-    let tap = Trunk::open(&name).map_err(|error| format!("cannot make tap {name}: {error}"))?;
+    let tap = Trunk::open(&name).map_err(|error| format!("cannot create tap {name}: {error}"))?;
     let links = Links::open().map_err(text)?;
-    let bridge = bridge_of(uplink, options).ok_or("it has no bridge")?;
+    let bridge = bridge_of(uplink, options).ok_or("the uplink has no bridge")?;
     for port in options.interface.as_ref().into_iter().chain([&name]) {
         links.enslave(port, &bridge).await.map_err(|error| with_causes(&error))?;
     }

@@ -1,8 +1,8 @@
-//! What happened lately, in the order of the log.
+//! The recent events, in log order.
 //!
-//! Promises: bounded; when there are more than [`EVENTS_MAX`], the oldest go, and who asks for
-//! those is told so instead of getting a list with a hole. Part of snapshots: a replica that starts
-//! from one serves watches without a gap.
+//! Guarantees: the oldest events are dropped beyond [`EVENTS_MAX`], and a request for dropped events
+//! fails instead of returning a gap. Events are part of snapshots, so a replica that starts from
+//! one serves watches without a gap.
 
 use super::hash::{self, Sum};
 use super::{At, Fleet};
@@ -15,7 +15,10 @@ pub(super) const EVENTS_MAX: usize = 65_536;
 
 /// Events that were asked for are gone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("events up to index {oldest} are gone; list the objects anew and watch from there")]
+#[error(
+    "events up to index {oldest} have been compacted; list the objects again and watch from that \
+     revision"
+)]
 pub struct Compacted {
     /// The first index after which all events are there.
     pub oldest: u64,

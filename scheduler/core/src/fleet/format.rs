@@ -1,6 +1,6 @@
 //! Commands as the log holds them.
 //!
-//! Promises: version 4 never changes once it is released (golden bytes in the tests). Versions 1 to 3
+//! Guarantees: version 4 never changes once it is released (golden bytes in the tests). Versions 1 to 3
 //! never were and are refused by name. A command that cannot be read is an error of the world, not a
 //! rejection: a replica that skipped it would hold another fleet than its peers, so whoever applies
 //! stops the process.
@@ -23,11 +23,11 @@ pub enum FormatError {
     #[error(transparent)]
     Codec(#[from] CodecError),
     #[error(
-        "the cell is at feature level {found}, this build reads up to {newest}; run the release \
-         that it was upgraded to"
+        "the cell is at feature level {found}, but this build supports only up to {newest}; run \
+         the release that the cell was upgraded to"
     )]
     FeatureLevel { found: FeatureLevel, newest: FeatureLevel },
-    #[error("snapshot contradicts itself: {0}")]
+    #[error("snapshot is inconsistent: {0}")]
     Contradiction(String),
 }
 

@@ -1,6 +1,6 @@
 //! The state hash, kept while the state changes.
 //!
-//! Promises: it is the sum of the hashes of all objects, so taking one out and putting another in
+//! Guarantees: it is the sum of the hashes of all objects, so taking one out and putting another in
 //! costs as much as the two; two fleets that went different ways to the same state have the same
 //! hash. `invariants` compares it with one made from nothing. Replicas compare it to find out that
 //! they diverged; it withstands mistakes, not malice.
@@ -18,7 +18,7 @@ use berth_wire::codec;
 use serde::Serialize;
 use std::sync::Arc;
 
-/// The sum over all objects.
+/// The sum of the hashes of all objects.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Sum(u64);
 
@@ -36,7 +36,7 @@ impl Sum {
     }
 }
 
-/// Kinds keep objects of equal encoding apart.
+/// Distinguishes objects of different kinds that have the same encoding.
 #[derive(Clone, Copy)]
 enum Kind {
     Cluster = 1,

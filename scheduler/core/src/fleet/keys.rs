@@ -1,6 +1,6 @@
 //! Idempotency keys: one key, one effect.
 //!
-//! Promises: a command that comes again under its key gets the answer of the first time and
+//! Guarantees: a command that comes again under its key gets the answer of the first time and
 //! changes nothing; another command under the same key is refused. Keys are forgotten ten minutes
 //! of leader time after their use, and the oldest sooner when there are more than [`KEYS_MAX`]: as
 //! many as a cell commits in a minute at the most. Fleeting keys, which no client knows, are forgotten
@@ -30,6 +30,7 @@ const FLEETING_MS: u64 = FLEETING.as_millis() as u64;
 
 pub(super) type Fingerprint = [u8; 32];
 
+/// The stored result of a command with an idempotency key.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(super) struct Kept {
     pub fingerprint: Fingerprint,
@@ -38,6 +39,7 @@ pub(super) struct Kept {
     pub used_at: Timestamp,
 }
 
+/// The idempotency keys that the cell remembers.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Keys {
     kept: OrdMap<IdempotencyKey, Kept>,

@@ -1,6 +1,6 @@
 //! Who holds which name, and which texts can be names at all.
 //!
-//! Promises: a name leads to exactly the object that shows it (checked by `invariants`). Names of
+//! Guarantees: a name leads to exactly the object that shows it (checked by `invariants`). Names of
 //! clusters, hosts, datastores and endpoints are unique in the cell; those of container VMs, volumes,
 //! networks, rules and image references in their endpoint. What is being removed holds no name.
 
@@ -17,6 +17,7 @@ const NAME_MAX: usize = 255;
 /// Image references are longer: registry, path, tag.
 const REFERENCE_MAX: usize = 512;
 
+/// The index from names to objects.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Names {
     pub clusters: OrdMap<String, ClusterId>,
@@ -39,14 +40,17 @@ pub(super) fn check_name(kind: NameKind, name: &str) -> Result<(), Rejection> {
         rule,
     };
     if name.is_empty() || name.len() > NAME_MAX {
-        return Err(wrong(format!("1 to {NAME_MAX} characters")));
+        return Err(wrong(format!("must be 1 to {NAME_MAX} characters")));
     }
     let starts_well = name.starts_with(|c: char| c.is_ascii_alphanumeric());
     let all_fit = name.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '_' | '.' | '-'));
     if starts_well && all_fit {
         Ok(())
     } else {
-        Err(wrong("letters, digits, `_`, `.` and `-`, first a letter or digit".to_owned()))
+        Err(wrong(
+            "must contain only letters, digits, `_`, `.` and `-`, and start with a letter or digit"
+                .to_owned(),
+        ))
     }
 }
 
@@ -55,7 +59,7 @@ pub(super) fn check_reference(reference: &str) -> Result<(), Rejection> {
         return Err(Rejection::Invalid {
             what: "image reference".to_owned(),
             value: reference.chars().take(80).collect(),
-            rule: format!("1 to {REFERENCE_MAX} characters"),
+            rule: format!("must be 1 to {REFERENCE_MAX} characters"),
         });
     }
     Ok(())

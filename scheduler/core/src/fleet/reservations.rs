@@ -4,7 +4,7 @@
 //!  Reserve ──► held ── Release, expiry, a container VM placed on it, a victim's end ──► gone
 //! ```
 //!
-//! Promises: each item is checked again at the index that takes it; a gang is taken whole or not at
+//! Guarantees: each item is checked again at the index that takes it; a gang is taken whole or not at
 //! all; the same reservation asked for twice is held once, even if it has ended meanwhile. Does not: choose a place; nor keep one
 //! past its time: expiry goes by the leader's stamp, with whatever command brings it.
 
@@ -22,7 +22,7 @@ use berth_model::{
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-/// One shape of a `Reserve`, worked out once for all items that share it.
+/// One shape of a `Reserve`, evaluated once for all items that share it.
 struct Shape {
     wish: Arc<PlacementWish>,
     checked: Result<(), Rejection>,
@@ -84,9 +84,9 @@ impl Fleet {
         }
         let position = usize::try_from(wish).unwrap_or(usize::MAX);
         let shape = shapes.get_mut(position).ok_or_else(|| Rejection::Invalid {
-            what: "wish of a reservation".to_owned(),
+            what: "placement spec index".to_owned(),
             value: wish.to_string(),
-            rule: "the position of one that the command carries".to_owned(),
+            rule: "must refer to a spec in the command".to_owned(),
         })?;
         if let Some(held) = self.reservations.get(&id) {
             let same = held.meta.endpoint == endpoint && held.wish == shape.wish;
@@ -232,9 +232,9 @@ impl Fleet {
         }
         if expires_at.is_some_and(|until| until <= self.time) {
             return Err(Rejection::Invalid {
-                what: "end of a reservation".to_owned(),
+                what: "reservation expiry time".to_owned(),
                 value: expires_at.map_or(0, |until| until.0).to_string(),
-                rule: "later than now; release it to end it at once".to_owned(),
+                rule: "must be in the future; release the reservation to end it now".to_owned(),
             });
         }
         let owner = held.meta.endpoint;

@@ -1,5 +1,5 @@
-//! A small cell for tests: applies commands under rising indexes and checks every invariant after
-//! each.
+//! A small cell for tests. It applies commands at increasing indexes and checks every invariant
+//! after each.
 
 #![allow(clippy::unwrap_used, reason = "a failure here fails the test")]
 

@@ -3,7 +3,7 @@
 //! ```text
 //!  even ── a look finds it uneven ─► held ── so does each look for the hold time ─► a scheme is carried out ─► even
 //! ```
-//! Promises: a scheme goes on to its end, which lies well within the threshold, so that a cluster is not balanced at
+//! Guarantees: a scheme goes on to its end, which lies well within the threshold, so that a cluster is not balanced at
 //! every breath. Each step is checked again at its turn. A large cluster is looked at less often, and one that was
 //! even by its charges not at all until the fleet has changed.
 

@@ -1,8 +1,9 @@
-//! One pass of planning: the duties, each for one container VM, and the copies of the fleet that count what was
-//! decided before.
+//! One planning pass: the required moves, each for one container VM, and the fleet copies that
+//! include earlier decisions.
 //!
-//! Promises: a proposal is made only if it is admitted both now, with room held on both ends and within limits,
-//! and once everything has arrived. One that must wait for the first takes no worse host meanwhile.
+//! Guarantees: a move is proposed only if it is admitted both now (with capacity held on both hosts
+//! and within the limits) and after all migrations have finished. A move that must wait for the
+//! first condition does not take a worse host instead.
 
 use super::party::{Licence, Party, Target, host_penalty};
 use super::record::Record;
@@ -22,14 +23,14 @@ const SETTLED_MS: u64 = 10_000;
 /// Hosts about which the fleet is asked in one search, once they have passed the screen.
 const TRIES_MAX: usize = 32;
 
-/// Moves that begin together.
+/// Moves that start together.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Proposal {
     pub moves: Vec<Move>,
     pub reason: Reason,
 }
 
-/// What came of a duty.
+/// The result of trying to plan one required move.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Tried {
     Begun,
@@ -83,7 +84,7 @@ impl<'a> Round<'a> {
             return Tried::Needless;
         }
         let name = self.fleet.host(host).map_or("", |host| host.facts.name.as_str());
-        let reason = Reason::new(Cause::Drain, format!("{name} is drained"));
+        let reason = Reason::new(Cause::Drain, format!("{name} is being drained"));
         self.search(id, reason, |_, other| other.id != host, |_, _| true)
     }
 
@@ -95,7 +96,7 @@ impl<'a> Round<'a> {
         else {
             return Tried::Needless;
         };
-        let reason = Reason::new(Cause::Rule, format!("rule {name} ({kind}) is broken"));
+        let reason = Reason::new(Cause::Rule, format!("rule {name} ({kind}) is violated"));
         self.search(id, reason, |round, host| round.is_settled(host.id), |_, _| true)
     }
 
@@ -120,7 +121,11 @@ impl<'a> Round<'a> {
         if !cluster.is_some_and(|cluster| self.fleet.availability_policy(cluster).move_back) {
             return Tried::Needless;
         }
-        self.send(id, home, Reason::new(Cause::MoveBack, "it left that host for a maintenance"))
+        self.send(
+            id,
+            home,
+            Reason::new(Cause::MoveBack, "it returns to the host that it left for maintenance"),
+        )
     }
 
     /// To this host, unless a rule of either strength is against that.

@@ -1,6 +1,6 @@
 //! What container VMs were measured to use: lately, and on average.
 //!
-//! Promises: the average is that of all samples for five minutes, and forgets exponentially from then on; it follows
+//! Guarantees: the average is that of all samples for five minutes, and forgets exponentially from then on; it follows
 //! a container VM to its next host. A clone is a copy of a pointer. Does not: outlive a leader.
 
 use super::later;
@@ -18,6 +18,7 @@ pub struct Usage {
     vms: OrdMap<ContainerId, Measured>,
 }
 
+/// The latest and the average usage of one container VM.
 #[derive(Clone, Copy, Debug)]
 struct Measured {
     latest: Resources,

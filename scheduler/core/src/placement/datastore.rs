@@ -1,7 +1,7 @@
 //! Which datastores of a chosen host the disks of a request go to.
 //!
 //! One after the other, the delta first, each on the best by score on which all that follow still
-//! find room. Promises: an answer wherever the filters admit the host. Does not: weigh hosts.
+//! find room. Guarantees: an answer wherever the filters admit the host. Does not: weigh hosts.
 
 use super::score::PENALTY_MAX;
 use super::{Ask, DatastoreScore, Delta, Wish};
@@ -12,7 +12,7 @@ use berth_model::{Bytes, Datastore, DatastoreId, Host, RuleKind, Scope};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-/// Where the disks go, and what preferred rules say against it.
+/// The datastores for the disks, and the penalty from preferred rules.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Chosen {
     /// For the delta, made or placed already; `None` for a request without one.

@@ -1,6 +1,6 @@
 //! Why there is no place: every host's first refusal, and what would help.
 //!
-//! Promises: counts of all hosts; they add up to the hosts that were asked. Does not: count what is
+//! Guarantees: counts of all hosts; they add up to the hosts that were asked. Does not: count what is
 //! on its way; it speaks of the fleet that it is given.
 
 use super::keeping::Keeping;

@@ -3,7 +3,7 @@
 //! One, not one for each cluster: costs of different guides cannot be compared, and a request that
 //! may go to several clusters that pack goes where it costs least.
 //!
-//! Promises: a function of the fleet that it was learned from. Does not: follow the fleet; whoever
+//! Guarantees: a function of the fleet that it was learned from. Does not: follow the fleet; whoever
 //! holds it decides when the mix may have changed enough to learn again.
 
 use crate::fleet::Fleet;
@@ -37,7 +37,7 @@ impl Default for BestFit {
     }
 }
 
-/// Sizes of hosts and shapes of what is placed, each with how many.
+/// The host sizes and the placed shapes, each with its count.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Seen {
     sizes: BTreeMap<(u64, u64), u32>,

@@ -3,7 +3,7 @@
 //! Cuts are compared by their share of what was asked: a tenth less memory is smaller than a fifth
 //! less cpu. What is given up whole counts as in [`cost_of`]: a wish of the request's own as a
 //! tenth, what others rely on (a rule, a quota, what is kept for a loss, one more host) the more,
-//! the more it takes. Promises: with the change made, some host passes every filter. Does not:
+//! the more it takes. Guarantees: with the change made, some host passes every filter. Does not:
 //! combine changes; where only several together would help, there is none.
 
 use super::{Ask, Delta, FILTERS, Load, Mirror, Wish};
@@ -18,7 +18,7 @@ use berth_model::{Bytes, Demand, EndpointId, Filter, Host, HostId, MilliCpus, Sc
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// A smaller demand, what it counts as, and how to say it.
+/// A reduced demand, with its cost and its description.
 type Cut = (u64, Relaxation, Demand);
 
 /// Cuts that are tried against what clusters keep.

@@ -1,7 +1,7 @@
 //! What waits for a decision, in the order in which it gets one: by priority, then in turn between
 //! endpoints, then by age.
 //!
-//! Promises: among those of the highest priority each endpoint that has one waiting is served once
+//! Guarantees: among those of the highest priority each endpoint that has one waiting is served once
 //! before any is served twice; an endpoint with 10,000 waiting holds up one with a single request
 //! by one decision. Does not: know what it holds.
 //!

@@ -1,6 +1,6 @@
 //! Refused requests, by classes that get the same answer.
 //!
-//! Promises: when something changed that could help, one of each class is asked again, the first;
+//! Guarantees: when something changed that could help, one of each class is asked again, the first;
 //! only if that one has found a place is the next one asked. So a thousand that wait for the same
 //! thing cost one decision a change, not a thousand. Does not: decide what a class is.
 
@@ -14,6 +14,7 @@ pub(super) struct Parked<C, K, V> {
     classes: BTreeMap<C, Class<K, V>>,
 }
 
+/// The parked requests of one class.
 #[derive(Clone, Debug)]
 struct Class<K, V> {
     endpoint: EndpointId,
@@ -23,7 +24,7 @@ struct Class<K, V> {
     members: BTreeMap<K, V>,
 }
 
-/// Why and when one was refused.
+/// The reason and time of a refusal.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Refused {
     pub endpoint: EndpointId,

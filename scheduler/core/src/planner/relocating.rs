@@ -1,6 +1,6 @@
 //! Where a container VM goes that its restart policy starts again, if its labels count restarts.
 //!
-//! Promises: it stays where it failed until its restarts there are used up, then goes to a host that it has not
+//! Guarantees: it stays where it failed until its restarts there are used up, then goes to a host that it has not
 //! just failed on. Where there is none it stays, and where it does not fit any more it goes anywhere: none waits
 //! for this. Does not: count; `fleet::restarts` does.
 

@@ -1,6 +1,6 @@
 //! A better plan with no more moves.
 //!
-//! Promises: every change lowers the spread, or drops a move and keeps the spread within what is
+//! Guarantees: every change lowers the spread, or drops a move and keeps the spread within what is
 //! wanted; nobody moves who did not, but in exchange for another; flags and capacity hold in the
 //! end state. Does not: say in which order the moves fit (see `schedule`).
 //!

@@ -1,6 +1,6 @@
 //! Hosts and container VMs as balancing sees them, and how unequal the hosts are.
 //!
-//! Promises: whole numbers; a host or container VM is its place in its slice. Does not: check that
+//! Guarantees: whole numbers; a host or container VM is its place in its slice. Does not: check that
 //! rows agree with a fleet.
 
 use super::state::State;

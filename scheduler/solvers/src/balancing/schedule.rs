@@ -1,6 +1,6 @@
 //! An order in which moves fit, each when its turn comes.
 //!
-//! Promises: each move that is returned is legal after those before it. None where moves wait for
+//! Guarantees: each move that is returned is legal after those before it. None where moves wait for
 //! each other in a ring: then the caller keeps the order in which it found them.
 //! Does not: break rings by a third host; that would be a move more.
 

@@ -1,6 +1,6 @@
 //! When balancing begins and ends, and what a move has to be worth.
 //!
-//! Promises: [`Settings::validate`] says which value is out of its range. Does not: read
+//! Guarantees: [`Settings::validate`] says which value is out of its range. Does not: read
 //! configuration.
 //!
 //! Gains and costs are in *host-millionths*: imbalance in millionths times the number of hosts, so
@@ -40,7 +40,7 @@ impl Default for Settings {
 
 /// A setting out of its range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("balancing setting {name} is {value}: give a value from {least} to {most}")]
+#[error("balancing setting {name} is {value}; it must be between {least} and {most}")]
 pub struct SettingsError {
     pub name: &'static str,
     pub value: u32,

@@ -1,6 +1,6 @@
 //! Which plans a change can alter; the head of the module says why these are all.
 //!
-//! Promises: a plan that is not marked is the plan that would be made now. The questions asked
+//! Guarantees: a plan that is not marked is the plan that would be made now. The questions asked
 //! here are exact or err on the side of marking: a plan marked for nothing costs its making.
 //! Does not: make plans.
 

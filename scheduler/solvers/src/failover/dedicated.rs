@@ -5,7 +5,7 @@
 //! [`Failover`] for one loss. The dedicated hosts themselves do not count: nothing runs there until
 //! a failure has been dealt with, and then only what waits to move back.
 //!
-//! Promises: O(log n) for the refusal of a dedicated host; otherwise as [`Failover`]. Does not:
+//! Guarantees: O(log n) for the refusal of a dedicated host; otherwise as [`Failover`]. Does not:
 //! choose the hosts.
 //!
 //! Source: the "dedicated failover hosts" policy of vSphere HA, which keeps the hosts but does not

@@ -1,6 +1,6 @@
 //! What forbids a host to a VM beside room: classes of allowed hosts, and anti-affinity groups.
 //!
-//! Promises: counts of a group per bucket are those of its members that run.
+//! Guarantees: counts of a group per bucket are those of its members that run.
 //! Does not: know lost hosts or half-made plans; the planner adds these on top.
 
 use std::collections::BTreeMap;

@@ -12,7 +12,7 @@
 //! less room on a host that several plans use. More room, or fewer members, without a change of a
 //! single plan end it never. Pairs that are kept come off when they are found harmless again.
 //!
-//! Promises: pairs without a plan are harmless in this sense. Does not: look at three losses.
+//! Guarantees: pairs without a plan are harmless in this sense. Does not: look at three losses.
 
 use std::collections::BTreeSet;
 

@@ -1,6 +1,6 @@
 //! Admission control by percentage: a share of the cluster's cpu and memory stays free.
 //!
-//! Promises: O(1) a change and a question, exact in whole numbers. Does not: know fragmentation; a
+//! Guarantees: O(1) a change and a question, exact in whole numbers. Does not: know fragmentation; a
 //! share that is free in crumbs on every host may restart nothing. [`super::Failover`] knows.
 //!
 //! Source: the "cluster resource percentage" policy of vSphere HA.

@@ -6,7 +6,7 @@
 //! lost hosts no longer count in their groups; members that the plan has placed do. Several lost
 //! hosts are one loss: their VMs are merged into one order.
 //!
-//! Promises: a function of the [`Cluster`] alone; what it says does not depend on which plans were
+//! Guarantees: a function of the [`Cluster`] alone; what it says does not depend on which plans were
 //! made before, nor on the tree that it searches with (`tests::plain` is the same without it).
 //! Does not: move VMs that run in order to make room, nor wait; a VM without a place is reported.
 
@@ -17,7 +17,7 @@ use super::ring::{Entry, NOWHERE};
 use super::room::Room;
 use super::{Handle, Slot};
 
-/// What became of one VM in a plan.
+/// The result for one VM in a restart plan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Step {
     pub(super) vm: Handle,

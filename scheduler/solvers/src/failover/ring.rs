@@ -5,7 +5,7 @@
 //! lie evenly among those without, so that a VM passes over few hosts and restarts spread over all
 //! that have room. Standby hosts stand in a ring of their own, which is tried first.
 //!
-//! Promises: the order depends on the number of slots and on which are standby, on nothing else.
+//! Guarantees: the order depends on the number of slots and on which are standby, on nothing else.
 //! Does not: change; hosts that join or leave make a new ring.
 //!
 //! Source: the mixing function is the finalizer of SplitMix64 (Steele, Lea, Flood, "Fast splittable
@@ -14,14 +14,14 @@
 /// No position: a VM without a place, or the missing second host of a single loss.
 pub(super) const NOWHERE: u32 = u32::MAX;
 
-/// Where a VM enters the standby ring and the ring of the others.
+/// The positions at which a VM enters the standby ring and the main ring.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Entry {
     standby: u32,
     ordinary: u32,
 }
 
-/// Stretches `from..to` of positions, in the order in which they are tried.
+/// Ranges `from..to` of ring positions, in the order in which they are tried.
 pub(super) type Stretches = [(u32, u32); 4];
 
 #[derive(Clone, Debug)]

@@ -4,7 +4,7 @@
 //! With a fixed size, a VM takes as many slots as it needs in its larger dimension; with the
 //! largest demand as size, each VM takes one, and one big VM makes few slots.
 //!
-//! Promises: O(log n) a change and O(hosts kept) a question; where the largest demand itself
+//! Guarantees: O(log n) a change and O(hosts kept) a question; where the largest demand itself
 //! changes, hosts are cut again, O(n). Does not: know which host a slot is on; a VM of several
 //! slots may find them scattered. [`super::Failover`] knows.
 //!
@@ -41,7 +41,7 @@ pub struct SlotPolicy {
     used: u64,
 }
 
-/// The hosts in slots of one size.
+/// The number of slots of one size that the hosts have.
 #[derive(Clone, Debug, Default)]
 struct Cut {
     size: Room,

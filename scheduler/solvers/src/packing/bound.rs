@@ -1,6 +1,6 @@
 //! How few hosts of one size could hold a set of container VMs, if halves of patterns were allowed.
 //!
-//! Promises: a bound that no packing beats. It is what the prices prove, in whole numbers, so that
+//! Guarantees: a bound that no packing beats. It is what the prices prove, in whole numbers, so that
 //! neither an unfinished search nor an error of rounding can make it too high.
 //! Does not: say that so few hosts suffice.
 //!

@@ -14,7 +14,7 @@
 //! did not empty: [`Guide::adapt`] raises both weights with the worth that lies idle in hosts in
 //! use.
 //!
-//! Promises: [`Guide::learn`] is a function of its arguments, in bounded time; [`Guide::cost`]
+//! Guarantees: [`Guide::learn`] is a function of its arguments, in bounded time; [`Guide::cost`]
 //! takes `&self`, two look-ups and whole numbers. Without anything learned it is best fit.
 //! Does not: check whether the shape fits for any other reason than room, nor remember hosts.
 //! Floats are used while learning only, by the planner, never by apply.
@@ -44,7 +44,7 @@ pub struct Guide {
     weights: Weights,
 }
 
-/// What counts besides waste, in 256ths.
+/// The weights of the cost terms other than waste, in 256ths.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Weights {
     /// Of the room that stays free.

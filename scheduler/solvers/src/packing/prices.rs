@@ -5,7 +5,7 @@
 //! duals price the shapes: a fill worth less than its host wastes the difference. With hosts of one
 //! size this is the cutting-stock relaxation turned round: hosts over t is its optimum.
 //!
-//! Promises: bounded work; prices that sum over the mix to more than nothing. Every set of prices
+//! Guarantees: bounded work; prices that sum over the mix to more than nothing. Every set of prices
 //! is usable: one from a search cut short only ranks a little worse.
 //! Does not: decide anything. Floats stay inside and leave as whole numbers.
 //!
@@ -25,7 +25,7 @@ pub struct Priced {
     pub price: u64,
 }
 
-/// How hard to look.
+/// Bounds the work of the pricing search.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Effort {
     /// Patterns made at most.

@@ -1,6 +1,6 @@
 //! How hard the packing works, and what it weighs.
 //!
-//! Promises: [`Settings::default`] suits a cell of up to 10,000 hosts and 32 shapes in
+//! Guarantees: [`Settings::default`] suits a cell of up to 10,000 hosts and 32 shapes in
 //! milliseconds; [`Settings::validate`] says which value is out of its range. Does not: read
 //! configuration.
 
@@ -72,7 +72,7 @@ impl Default for Settings {
 
 /// A setting out of its range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("packing setting {name} is {value}: give a value from {least} to {most}")]
+#[error("packing setting {name} is {value}; it must be between {least} and {most}")]
 pub struct SettingsError {
     pub name: &'static str,
     pub value: u32,

@@ -1,6 +1,6 @@
 //! A small revised simplex for the master problem of column generation.
 //!
-//! Promises: keeps a feasible basis and its inverse; [`Simplex::enter`] makes one pivot. The same
+//! Guarantees: keeps a feasible basis and its inverse; [`Simplex::enter`] makes one pivot. The same
 //! inputs give the same pivots: ties go to the lowest row, and only additions, products, quotients
 //! and comparisons of `f64` are used, which every machine rounds alike.
 //! Does not: look for columns (the caller prices them), nor prove optimality by itself. Errors of

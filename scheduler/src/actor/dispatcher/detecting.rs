@@ -1,5 +1,5 @@
-//! The dispatcher's shell around [`Detector`]: it knows who is heard, tells witnesses, proposes, and runs fence
-//! commands.
+//! Runs the [`Detector`] inside the dispatcher: feeds it heartbeats, sends watch lists to
+//! witnesses, proposes its commands and runs fence commands.
 
 use super::super::clock::Ticker;
 use super::super::fence_command;
@@ -23,6 +23,7 @@ pub(in crate::actor) struct Sighted {
     pub sightings: Vec<Sighting>,
 }
 
+/// The dispatcher's state for failure detection.
 pub(super) struct Detecting {
     detector: Detector,
     commands: FenceCommands,
@@ -103,7 +104,7 @@ impl Dispatcher {
                 Step::Stalled { ms } => {
                     tracing::warn!(
                         ms,
-                        "this leader stood still; timers of silent hosts begin anew"
+                        "this leader stalled; restarting the timers of unresponsive hosts"
                     );
                     self.metrics.availability.stalls.inc();
                 }
@@ -119,12 +120,12 @@ impl Dispatcher {
             match proposer.propose_urgent(principal, command.clone()).await.map(|done| done.change)
             {
                 Ok(Change::HostChanged { host }) => {
-                    tracing::warn!(%host, ?command, "an incident is dealt with");
+                    tracing::warn!(%host, ?command, "incident step recorded");
                     metrics.step_taken(command.name());
                 }
                 Ok(_) => {}
                 Err(error) => {
-                    tracing::warn!(?command, %error, "a step of an incident was not recorded")
+                    tracing::warn!(?command, %error, "cannot record an incident step")
                 }
             }
         }
@@ -135,11 +136,14 @@ impl Dispatcher {
         let declare = self.record(CommandBody::DeclareDead { incident, proof: Proof::Command });
         let metrics = self.metrics.availability.clone();
         let switching = async move {
-            tracing::warn!(host, incident, "the host's fence command is run");
+            tracing::warn!(host, incident, "running the host's fence command");
             match fence_command::run(&words, &host).await {
                 Ok(()) => declare.await,
                 Err(error) => {
-                    tracing::error!(host, incident, %error, "the host could not be switched off");
+                    tracing::error!(
+                        host, incident, %error,
+                        "the fence command failed to power off the host"
+                    );
                     metrics.fence_commands_failed.inc();
                 }
             }

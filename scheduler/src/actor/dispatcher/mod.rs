@@ -1,10 +1,12 @@
-//! Who has a session, who is silent, and whose assignment or networks changed. One actor; it leads nothing
-//! itself: it admits sessions while this replica reigns and ends them all when it does not.
+//! The actor that tracks node sessions, unresponsive hosts, and changes of assignments and
+//! networks. It admits sessions while this replica is the leader and closes them all otherwise.
 //!
-//! Promises: one session a host, the newest. A host that was not heard for the full time is
-//! recorded as silent; after an election everyone has the full time again. A changed assignment
-//! reaches its session even if the session's mailbox was full at the time.
-//! Does not: send or receive bytes; sessions do. What follows from a silence is in `detecting`.
+//! Guarantees: each host has one session, the newest. A host that sends nothing for the full timeout
+//! is recorded as unresponsive. An election restarts the timeout for all hosts. A changed
+//! assignment reaches its session even if the session's mailbox was full.
+//!
+//! Does not: send or receive bytes (sessions do), or react to an unresponsive host (see
+//! `detecting`).
 
 mod detecting;
 
@@ -73,6 +75,7 @@ pub(super) struct Dispatcher {
     _guard: EndsTheProcess,
 }
 
+/// The dispatcher's record of one node session.
 struct Session {
     number: u64,
     address: Addr<NodeSession>,
@@ -84,24 +87,25 @@ pub(super) struct Admit {
     pub address: Addr<NodeSession>,
 }
 
+/// The response to a node's request for a session.
 pub(super) enum Admission {
     Admitted { number: u64, reign_began: Instant },
     Redirected { leader: Option<ReplicaId> },
 }
 
-/// Something came from the node.
+/// A message arrived from the node.
 pub(super) struct Heard {
     pub host: HostId,
     pub number: u64,
 }
 
-/// A session is over.
+/// A session has ended.
 pub(super) struct Ended {
     pub host: HostId,
     pub number: u64,
 }
 
-/// This scheduler stops.
+/// Stops the dispatcher when the scheduler shuts down.
 pub(super) struct Dissolve;
 
 impl Message for Admit {
@@ -161,7 +165,11 @@ impl Dispatcher {
             self.detecting.forget();
             match reign {
                 Reign::Ours { term } => {
-                    tracing::info!(term, hosts = fleet.hosts().len(), "this scheduler leads");
+                    tracing::info!(
+                        term,
+                        hosts = fleet.hosts().len(),
+                        "this scheduler is the leader"
+                    );
                     self.liveness.restart(connected(&fleet));
                     self.seen = fleet.index();
                 }
@@ -199,10 +207,10 @@ impl Dispatcher {
         let (missing, heard): (Vec<HostId>, Vec<HostId>) = hosts.partition(is_missing);
         let incarnation = fleet.incarnation().0;
         if call.is_some() {
-            tracing::info!(incarnation, ?heard, ?missing, "the roll call begins");
+            tracing::info!(incarnation, ?heard, ?missing, "roll call started");
         } else {
             // Those that were given up, and who answered and is cut off again.
-            tracing::info!(incarnation, ?heard, ?missing, "the roll call is over");
+            tracing::info!(incarnation, ?heard, ?missing, "roll call finished");
         }
     }
 
@@ -270,14 +278,14 @@ impl Dispatcher {
             |outcome: Result<Done, ProposeFailure>, actor, _| {
                 actor.expiring = false;
                 if let Err(error) = outcome {
-                    tracing::warn!(%error, "reservations wait for their end; trying again");
+                    tracing::warn!(%error, "cannot expire reservations; retrying");
                 }
             },
         ));
     }
 
     fn silence(&mut self, host: HostId, context: &mut Context<Self>) {
-        tracing::warn!(%host, "nothing was heard of the host past the timer");
+        tracing::warn!(%host, "host is unresponsive: heartbeat timed out");
         self.metrics.hosts_silenced.inc();
         if let Some(session) = self.sessions.remove(&host) {
             self.mailbox.post(&session.address, End::Silent);
@@ -296,7 +304,9 @@ impl Dispatcher {
                     }
                 }
                 // The timer names the host again a full time later.
-                Err(error) => tracing::warn!(%host, %error, "silence could not be recorded"),
+                Err(error) => {
+                    tracing::warn!(%host, %error, "cannot record that the host is unresponsive")
+                }
             },
         ));
     }

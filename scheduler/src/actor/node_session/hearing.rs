@@ -1,4 +1,5 @@
-//! What a node says, and how its reports and changed facts get to the log: one command of each at a time.
+//! Inbound messages of a node. Reports and changed host facts are proposed to the log, with at most
+//! one command of each kind in flight.
 
 use super::{NodeSession, State};
 use crate::actor::clock;
@@ -31,7 +32,10 @@ impl NodeSession {
             }
             FromNode::Report(report) => {
                 if self.reports.len() == REPORTS_MAX {
-                    tracing::warn!(host = %self.host, "node reports faster than the log takes");
+                    tracing::warn!(
+                        host = %self.host,
+                        "node sends reports faster than the log commits them"
+                    );
                     return self.end("broken", context);
                 }
                 self.reports.push_back(report);
@@ -48,7 +52,7 @@ impl NodeSession {
                 }
             }
             FromNode::WholeWanted { reason } => {
-                tracing::warn!(host = %self.host, %reason, "node wants its assignment whole");
+                tracing::warn!(host = %self.host, %reason, "node requested its full assignment");
                 self.sent = None;
                 self.refresh(context);
             }
@@ -84,7 +88,7 @@ impl NodeSession {
                     actor.report(context);
                 }
                 Err(error) => {
-                    tracing::warn!(host = %actor.host, %error, "report was not committed");
+                    tracing::warn!(host = %actor.host, %error, "cannot commit a node report");
                     actor.end("broken", context);
                 }
             }
@@ -109,7 +113,7 @@ impl NodeSession {
             match outcome {
                 Ok(_) => actor.record_facts(context),
                 Err(error) => {
-                    tracing::warn!(host = %actor.host, %error, "facts were not recorded");
+                    tracing::warn!(host = %actor.host, %error, "cannot record host facts");
                     actor.end("broken", context);
                 }
             }

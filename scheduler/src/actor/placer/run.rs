@@ -1,5 +1,5 @@
-//! One desk's loop: what came in, what was settled and what was explained goes to the desk, and
-//! what the desk wants done is done. Runs on a thread of its own.
+//! The loop of one placement worker, on its own thread. It passes new requests, command outcomes
+//! and finished explanations to the worker, and carries out the worker's output.
 
 use super::super::EndsTheProcess;
 use super::super::clock::{self, Ticker, millis};
@@ -53,7 +53,7 @@ pub(in crate::actor) struct Around {
     pub metrics: SchedulerMetrics,
 }
 
-/// What the loop waited for.
+/// An event that wakes the loop.
 enum Event {
     Arrived(Arrived),
     Settled(u64, Outcome),
@@ -258,7 +258,7 @@ impl Placer {
                     tracing::debug!(%request, items, revision, seconds, "placement request answered");
                 }
                 Err(PlaceTrouble::Unknown) => {
-                    tracing::warn!(%request, seconds, "fate of a placement request is unknown");
+                    tracing::warn!(%request, seconds, "outcome of a placement request is unknown");
                 }
                 Err(trouble) => {
                     tracing::debug!(%request, ?trouble, seconds, "placement request failed");
@@ -285,7 +285,7 @@ fn made(explained: Result<Explained, tokio::task::JoinError>) -> Event {
         Ok(explained) => Event::Explained(explained),
         // Only at the end of the runtime, or by a panic, which the desk's guard would have seen.
         Err(error) => {
-            tracing::error!(%error, "an explanation was not made");
+            tracing::error!(%error, "cannot compute a placement explanation");
             Event::Turn
         }
     }

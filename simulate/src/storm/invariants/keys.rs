@@ -1,4 +1,4 @@
-//! One idempotency key, one effect: who asks again under it hears what he heard first.
+//! One idempotency key has one effect: a retry gets the same response as the first attempt.
 
 use super::Step;
 use berth_model::{Change, IdempotencyKey};
@@ -12,7 +12,7 @@ pub fn check(step: &Step<'_>, memory: &mut Memory) -> Option<String> {
     match (memory.get(&key), step.answer) {
         (Some(first), Ok(again)) if first == again => None,
         (Some(first), again) => {
-            Some(format!("a key brought {first:?}, and when it came again {again:?}"))
+            Some(format!("an idempotency key returned {first:?} first and {again:?} on retry"))
         }
         (None, Ok(change)) => {
             memory.insert(key, change.clone());

@@ -1,5 +1,6 @@
-//! On one network nobody has another's address or MAC, and no port of the hosts is another's. What a host is told
-//! of networks bit by bit is what it would be told as a whole. Holders are found here by plain counting.
+//! Addresses and MACs are unique within a network, and each host port has one owner. Incremental
+//! directory updates give a host the same result as the full directory. Owners are found here by
+//! plain counting.
 
 use super::Step;
 use berth_model::network::Directory;
@@ -66,5 +67,6 @@ fn told_wrongly(step: &Step<'_>, memory: &mut Memory) -> Option<String> {
     }
     let mut whole = Directory::default();
     whole.update(directory_for(step.after, host, &mut None)?);
-    (*told != whole).then(|| format!("{host} was told {told:?}, and not {whole:?}"))
+    (*told != whole)
+        .then(|| format!("{host} was sent {told:?}, but the full directory is {whole:?}"))
 }

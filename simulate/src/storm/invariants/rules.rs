@@ -1,6 +1,6 @@
-//! No placement breaks a required rule. Whatever stands against one since, because the rule or the
-//! host's labels came later, is listed; nothing else is. Who stands against a rule is found here by
-//! plain counting, and not as the fleet does it.
+//! No placement violates a required rule. The fleet lists exactly the violations that arose later,
+//! from a new rule or changed host labels. Violations are found here by plain counting,
+//! independently of the fleet's code.
 
 use super::Step;
 use berth_model::{CommandBody, HostId, Rule, RuleId, RuleKind, Selector};
@@ -9,6 +9,7 @@ use berth_scheduler_core::fleet::rules::Placed;
 use std::collections::{BTreeMap, BTreeSet};
 
 type Labels = BTreeMap<String, String>;
+/// A placed subject with its host and labels.
 type Standing<'a> = (Placed, HostId, &'a Labels);
 
 pub fn check(step: &Step<'_>) -> Option<String> {
@@ -22,7 +23,9 @@ pub fn check(step: &Step<'_>) -> Option<String> {
     let listed = broken.iter().flat_map(|one| one.who.iter().map(|who| (one.rule.id, *who)));
     let listed: BTreeSet<(RuleId, Placed)> = listed.collect();
     if listed != against {
-        return Some(format!("listed as against rules are {listed:?}, and {against:?} are"));
+        return Some(format!(
+            "the fleet lists {listed:?} as rule violations, but the actual ones are {against:?}"
+        ));
     }
     // Nothing else places anything.
     if !matches!(step.command.body, CommandBody::Place { .. } | CommandBody::Reserve(_)) {

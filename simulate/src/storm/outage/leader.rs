@@ -1,7 +1,7 @@
 //! One reign: the shipped liveness, detector, planner and mover, called as often as their actors call them, and the
 //! commands that wait to be committed.
 //!
-//! Promises: a command may be committed long after it was proposed, so each part decides on a fleet that is behind.
+//! Guarantees: a command may be committed long after it was proposed, so each part decides on a fleet that is behind.
 //! A node hears only of what the fleet says has changed for it.
 
 use super::faults::{Fault, Faults};

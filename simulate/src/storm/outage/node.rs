@@ -53,6 +53,7 @@ pub struct Node {
     is_unsettled: bool,
 }
 
+/// A pending task of the node.
 #[derive(Clone, Copy)]
 enum Chore {
     Discard,

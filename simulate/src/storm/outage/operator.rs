@@ -1,6 +1,6 @@
 //! Clients and operators: they keep a dozen container VMs, and order what they please, whatever is under way.
 //!
-//! Promises: who says that a host is off has seen it so. In the calm they arm the cluster and leave one host drained.
+//! Guarantees: who says that a host is off has seen it so. In the calm they arm the cluster and leave one host drained.
 
 use super::faults::{Fault, Faults};
 use super::host::{BOOT_MS, Host};

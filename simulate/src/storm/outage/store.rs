@@ -1,6 +1,6 @@
 //! What lies on the datastores, and the locks that their server keeps.
 //!
-//! Promises: what one has written the next one reads. Only deltas have a lock, so that nothing but the cell keeps
+//! Guarantees: what one has written the next one reads. Only deltas have a lock, so that nothing but the cell keeps
 //! the writers of a volume apart. Does not: ask who reaches it; hosts do.
 
 use super::TICK_MS;

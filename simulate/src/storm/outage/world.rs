@@ -1,6 +1,6 @@
 //! One storm at work, tick by tick, and the calm after it.
 //!
-//! Promises: invariants are checked after each command and after each tick; the first that does not hold ends it.
+//! Guarantees: invariants are checked after each command and after each tick; the first that does not hold ends it.
 
 use super::super::dice::Dice;
 use super::faults::Faults;
@@ -28,6 +28,7 @@ const HEALED_AFTER_MS: Millis = 900_000;
 const QUIET_MS: Millis = 40_000;
 const LOOK_MS: Millis = 4_000;
 
+/// The state of one outage simulation.
 pub struct World {
     pub around: Around,
     pub truth: Truth,
@@ -38,7 +39,7 @@ pub struct World {
     operator: Operator,
 }
 
-/// What all parts share.
+/// The context that all parts share.
 pub struct Around {
     /// The true time, and the cell's.
     pub now: Millis,
@@ -55,7 +56,7 @@ pub struct Around {
     pub trace: Trace,
 }
 
-/// What was committed.
+/// The committed state.
 #[derive(Default)]
 pub struct Truth {
     pub fleet: Arc<Fleet>,
@@ -102,7 +103,9 @@ impl World {
             let count = self.truth.fleet.ended_migration_count();
             let moves = std::mem::replace(&mut ended, count) != count;
             let sickness = invariants::sickness(self);
-            if let Some(sickness) = sickness.or(moves.then(|| "moves do not end".to_owned())) {
+            if let Some(sickness) =
+                sickness.or(moves.then(|| "migrations do not finish".to_owned()))
+            {
                 ill_at = self.around.now;
                 if ill_at >= until {
                     return Err(format!("has not healed in time: {sickness}"));

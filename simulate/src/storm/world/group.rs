@@ -1,7 +1,7 @@
 //! Who looks after the group of replicas: operators who add, remove, replace and give up, as
 //! docs/replicas.md tells them, and ask again until it is done.
 //!
-//! Promises: one change at a time; a machine whose disk is gone is replaced; nobody takes a disk away
+//! Guarantees: one change at a time; a machine whose disk is gone is replaced; nobody takes a disk away
 //! that the group cannot do without. What is granted, and what follows, the shipped group decides.
 
 use super::{Event, FOUNDERS, Seat, World};

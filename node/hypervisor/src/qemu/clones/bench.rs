@@ -1,14 +1,14 @@
-//! Where a machine is made that is nobody's yet.
+//! The directory of a spare VM that does not belong to a run yet.
 
 use super::super::{cable, process};
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// A directory of `spares`, with the name of the machine in it.
+/// A directory under `spares`, and the name of the VM in it.
 ///
-/// Promises: when this is dropped, for whatever reason, the machine ends and the directory is gone, unless the
-/// machine was given to a run together with its pid file.
+/// Dropping it kills the VM and removes the directory, unless the VM and its pid file were handed
+/// over to a run.
 #[derive(Debug)]
 pub struct Bench {
     pub path: PathBuf,
@@ -28,7 +28,7 @@ impl Drop for Bench {
     fn drop(&mut self) {
         if let Err(error) = process::end_found(&self.path, &self.name) {
             let directory = self.path.display();
-            tracing::error!(%directory, %error, "cannot end a spare hypervisor");
+            tracing::error!(%directory, %error, "cannot stop a spare VM");
         }
         remove(&self.path);
     }
@@ -43,7 +43,7 @@ pub fn sweep(spares: &Path) -> usize {
             Ok(found) => ended += usize::from(found),
             Err(error) => {
                 let directory = directory.display();
-                tracing::warn!(%directory, %error, "cannot end a spare hypervisor that was left");
+                tracing::warn!(%directory, %error, "cannot stop an orphaned spare VM");
             }
         }
         remove(&directory);
@@ -56,7 +56,7 @@ fn remove(directory: &Path) {
     match fs::remove_dir_all(directory) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
             let directory = directory.display();
-            tracing::warn!(%directory, %error, "cannot remove what a spare hypervisor left");
+            tracing::warn!(%directory, %error, "cannot remove the directory of a spare VM");
         }
         Ok(()) | Err(_) => {}
     }

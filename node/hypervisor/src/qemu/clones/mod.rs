@@ -1,31 +1,37 @@
-//! Machines that start from a template instead of booting.
+//! Clones: VMs that start from a template instead of booting.
 //!
 //! ```text
-//!  first start of a kind ──► boots by itself; meanwhile its template is made
-//!                                │ boot, rehearse, halt, save
+//!  first start of a kind ──► boots cold, while its template is created
+//!                                │ boot, warm up, pause, save
 //!                                ▼
-//!                            template ──restore, rehearse, halt──► spares ──disks, log, go──► container VM
+//!                            template ──restore, warm up, pause──► spares
+//!                                                                    │ add disks and log, resume
+//!                                                                    ▼
+//!                                                               container VM
 //! ```
 //!
-//! A kind that a silent host ran is made ready before its first start here.
+//! A kind that an unresponsive host ran is prepared before its first start on this host.
 //!
-//! | file | holds |
+//! | module | purpose |
 //! |---|---|
-//! | `bench` | where machines are made, which end with it |
-//! | `kind` | which machines can share a template; pure |
-//! | `template` | templates as files |
-//! | `spare` | one machine that waits, and how it becomes somebody's |
-//! | `disks` | puts something behind disks that are there already |
-//! | `rehearsal` | what it does before it waits |
-//! | `giving_back` | how memory that its guest frees returns to the host |
-//! | `stock` | how many are worth their memory; pure |
-//! | `keeper` | makes and ends them in the background |
+//! | `bench` | the directory that owns a spare VM |
+//! | `kind` | which VMs can share a template; pure |
+//! | `template` | template files |
+//! | `spare` | a waiting VM and its handover to a run |
+//! | `disks` | attaches disk contents to an existing VM |
+//! | `rehearsal` | warms a VM up before it waits |
+//! | `giving_back` | returns freed guest memory to the host |
+//! | `stock` | sizes the warm pool; pure |
+//! | `keeper` | creates and stops templates and spares in the background |
 //!
-//! Promises: a clone has nothing of another's: its memory is its own once written, its random numbers are
-//! seeded by its node before its container runs. A machine that cannot be a clone boots, and the reason is
-//! counted. Nothing is left running that is neither a run's nor in `<run>/spares`.
-//! Does not: give a guest a kernel layout of its own; a container that wants one asks for it
-//! ([`berth_model::container::BOOT_LABEL`]).
+//! Guarantees:
+//! - Clones are isolated from each other. Memory is copy-on-write, and the node reseeds the guest's
+//!   RNG before the container starts.
+//! - A VM that cannot be cloned boots cold, and the reason is counted.
+//! - Every running VM belongs to a run or is in `<run>/spares`.
+//!
+//! Clones share their template's kernel address layout. A container that needs its own requests it
+//! with [`berth_model::container::BOOT_LABEL`].
 
 mod bench;
 mod disks;
@@ -93,7 +99,7 @@ pub struct Clones {
     keeper: Mutex<Option<tokio::task::JoinHandle<()>>>,
 }
 
-/// What machines are made with.
+/// The resources needed to create templates and spares.
 #[derive(Debug)]
 struct Workshop {
     program: PathBuf,
@@ -122,7 +128,7 @@ impl Clones {
         }
         let ended = bench::sweep(&spares);
         if ended > 0 {
-            tracing::info!(ended, "spare machines of an earlier node were ended");
+            tracing::info!(ended, "stopped the spare VMs of a previous node process");
         }
         let surroundings = template::surroundings(&machine, version, jail.cables.taps);
         let mut kinds = template::survey(&templates, &surroundings);
@@ -178,12 +184,13 @@ impl Clones {
         let (container, epoch) = (plan.container, plan.epoch);
         Ok(match cloned {
             Ok((machine, how)) => {
-                tracing::info!(%container, %epoch, boot = how, "machine is a clone");
+                tracing::info!(%container, %epoch, boot = how, "VM started as a clone");
                 self.metrics.began(how);
                 Ok(machine)
             }
             Err(cold) => {
-                tracing::info!(%container, %epoch, boot = "cold", reason = cold.name(), "machine boots");
+                tracing::info!(%container, %epoch, boot = "cold", reason = cold.name(),
+                    "VM is booting cold");
                 self.metrics.began_cold(cold.name());
                 Err(cold)
             }
@@ -195,7 +202,7 @@ impl Clones {
         let Some(kind) = Kind::expected(kind).filter(|_| self.limits.is_some()) else { return };
         let mut shelves = self.shelves();
         if !shelves.contains_key(&kind) && shelves.len() < keeper::KINDS_MAX {
-            tracing::info!(?kind, "machines of a silent host are expected");
+            tracing::info!(?kind, "preparing a template for the VMs of an unresponsive host");
             shelves.insert(kind, Shelf::new());
             drop(shelves);
             self.settled.send_replace(false);
@@ -256,7 +263,7 @@ impl Clones {
 
     fn failed(&self, plan: &LaunchPlan, error: &LaunchError) -> Cold {
         let (container, epoch) = (plan.container, plan.epoch);
-        tracing::warn!(%container, %epoch, %error, "a clone came to nothing, so the machine boots");
+        tracing::warn!(%container, %epoch, %error, "cannot start a clone; booting the VM cold");
         Cold::Failed
     }
 
@@ -267,7 +274,7 @@ impl Clones {
 
 impl Workshop {
     fn bench(&self) -> Result<Bench, LaunchError> {
-        Bench::make(&self.spares).map_err(LaunchError::io("make a machine in", &self.spares))
+        Bench::make(&self.spares).map_err(LaunchError::io("create a spare VM in", &self.spares))
     }
 
     /// Starts a hypervisor on a bench, with `files` open.

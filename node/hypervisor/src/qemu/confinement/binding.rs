@@ -1,11 +1,11 @@
-//! Binding of a container VM to NUMA nodes of this machine.
+//! Binds a container VM to NUMA nodes of this host.
 //!
-//! The hypervisor process may run on the processors of all its nodes only, from before its program
-//! is loaded; its guest's memory is bound by the command line; with more than one node each virtual
-//! CPU is then held on the processors of its own, so that what the guest takes for near is near.
+//! The hypervisor's CPU affinity is set to the CPUs of those nodes before `exec`. The command line
+//! binds the guest's memory. With more than one node, each vCPU is then pinned to its own node, so
+//! the guest's topology matches the host's.
 //!
-//! Promises: a node that is not there, or that has no processors or memory that this process may use,
-//! is an error that says what to do. Does not: choose nodes.
+//! A node that does not exist, or has no usable CPUs or memory, causes an error with advice. The
+//! nodes are chosen elsewhere.
 
 use super::super::command_line::processors_of_nodes;
 use super::super::qmp::Monitor;
@@ -15,6 +15,7 @@ use rustix::process::Pid;
 use rustix::thread::CpuSet;
 use std::collections::BTreeMap;
 
+/// The NUMA nodes that a VM is bound to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Binding {
     /// Numbers of the nodes and their processors, in the order of the guest's own nodes.
@@ -29,12 +30,12 @@ impl Binding {
         }
         let refused = |reason| LaunchError::Numa { nodes: nodes.to_vec(), reason };
         let topology = Topology::here()
-            .map_err(|error| refused(format!("this machine does not show its nodes: {error}")))?;
+            .map_err(|error| refused(format!("the host's NUMA topology cannot be read: {error}")))?;
         let found = nodes.iter().map(|id| {
             let node = topology.nodes.iter().find(|node| node.id == *id);
-            let node = node.ok_or_else(|| refused(format!("there is no node {id} here")))?;
+            let node = node.ok_or_else(|| refused(format!("the host has no NUMA node {id}")))?;
             if !node.can_bind() {
-                let text = format!("node {id} has no processors or memory that may be used");
+                let text = format!("NUMA node {id} has no usable CPUs or memory");
                 return Err(refused(text));
             }
             Ok((*id, node.processor_set()))
@@ -65,7 +66,7 @@ impl Binding {
             };
             held.map_err(|error| LaunchError::Numa {
                 nodes: self.numbers(),
-                reason: format!("thread {thread} of its virtual CPUs cannot be held: {error}"),
+                reason: format!("vCPU thread {thread} cannot be pinned: {error}"),
             })?;
         }
         Ok(())
@@ -126,7 +127,8 @@ mod tests {
     #[test]
     fn a_node_that_is_not_here_is_refused_with_what_to_do() {
         let error = Binding::to(&[65_000]).unwrap_err().to_string();
-        assert!(error.contains("no node 65000") && error.contains("start it again"), "{error}");
+        assert!(error.contains("no NUMA node 65000"), "{error}");
+        assert!(error.contains("start the container again"), "{error}");
         assert_eq!(Binding::to(&[]).unwrap(), None);
     }
 }

@@ -1,6 +1,6 @@
 //! Which NUMA nodes a container VM is bound to.
 //!
-//! Promises: each chosen node has room for an even share of cpu and memory, under the cluster's
+//! Guarantees: each chosen node has room for an even share of cpu and memory, under the cluster's
 //! overcommit; the choice is the tightest fit (least memory left, then least cpu, then the first),
 //! so it is the same wherever it is made.
 

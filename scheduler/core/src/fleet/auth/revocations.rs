@@ -1,11 +1,12 @@
-//! Certificates that count no longer, though their time is not over.
+//! Certificates that were revoked before their expiry.
 //!
-//! Promises: from the command that revokes a holder's certificates on, no command of one who shows
-//! one of them is applied; an entry is forgotten once none of them could be valid any more; there are
-//! at most [`REVOCATIONS_MAX`]. Who had certificates of an endpoint that is gone is nobody to the next of
-//! its name, unless a thousand were revoked since. No replica of the group is cut off: one that shows such
-//! a certificate needs another first. Does not: see certificates. Each listener holds what it is shown
-//! against this.
+//! Guarantees: from the revoking command on, no command authenticated with a revoked certificate is
+//! applied. An entry is dropped once all its certificates have expired, and there are at most
+//! [`REVOCATIONS_MAX`]. Certificates of a removed endpoint are not valid for a new endpoint of the
+//! same name, unless a thousand revocations have happened since. No replica is disconnected: a
+//! replica that uses such a certificate needs a new one first.
+//!
+//! Does not: see certificates. Each listener checks the presented certificate against this list.
 
 use crate::fleet::{At, Fleet, hash};
 use berth_model::auth::certificate::{Certificate, Holder, Revocation, Revocations};
@@ -22,7 +23,8 @@ const ENDPOINT: &str = "endpoint";
 /// with a feature level only.
 pub(in crate::fleet) const ENDPOINT_CERTIFIED_MS: u64 = 826 * 24 * 60 * 60 * 1000;
 
-/// Looked at much more often than changed, so it is shared whole.
+/// The cell's revocations. They are read far more often than changed, so the list is shared as a
+/// whole.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(in crate::fleet) struct Revoked {
     held: Arc<Revocations>,
@@ -74,7 +76,10 @@ impl Fleet {
         longest_ms: u64,
     ) -> Answer {
         if !holder.is_well_formed() {
-            return Err(invalid(&holder, "a role and an id, such as client/alice".to_owned()));
+            return Err(invalid(
+                &holder,
+                "must be a role and an id, such as client/alice".to_owned(),
+            ));
         }
         let until = until.map_or(at.time, |until| until.min(at.time));
         let replica = Some(&holder).filter(|holder| holder.role == SCHEDULER);
@@ -91,8 +96,10 @@ impl Fleet {
             self.make_room(&mut held);
         }
         if held.len() > REVOCATIONS_MAX {
-            let rule =
-                format!("at most {REVOCATIONS_MAX} at a time; a new authority ends them all");
+            let rule = format!(
+                "at most {REVOCATIONS_MAX} revocations can be active; rotating the \
+                     certificate authority clears them"
+            );
             return Err(invalid(&holder, rule));
         }
         self.revoked = Revoked::new(held);

@@ -1,8 +1,9 @@
-//! Tokens: made, found by what their holder shows, spent, revoked, and gone once their time is
-//! over.
+//! Tokens: creation, lookup, use, revocation and expiry.
 //!
-//! Promises: from the command that revokes a token on, no command of its holder is applied; names
-//! are unique in the cell; there are at most [`TOKENS_MAX`]. Does not: see a secret.
+//! Guarantees: from the revoking command on, no command authenticated with the token is applied.
+//! Names are unique in the cell, and there are at most [`TOKENS_MAX`] tokens.
+//!
+//! Does not: see a token's secret.
 
 use crate::fleet::hash::{self, Sum};
 use crate::fleet::names::{check_name, taken};
@@ -110,10 +111,16 @@ impl Fleet {
             return Err(taken(NameKind::Token, &name));
         }
         if self.tokens.held.len() >= TOKENS_MAX {
-            return Err(invalid(name, format!("at most {TOKENS_MAX} in a cell; revoke some")));
+            return Err(invalid(
+                name,
+                format!("a cell can have at most {TOKENS_MAX} tokens; revoke unused tokens"),
+            ));
         }
         if matches!(grant, Grant::Join { left: 0, .. }) || lifetime_ms == Some(0) {
-            return Err(invalid(name, "good for at least one use and one millisecond".to_owned()));
+            return Err(invalid(
+                name,
+                "must be valid for at least one use and one millisecond".to_owned(),
+            ));
         }
         let expires_at = lifetime_ms.map(|span| Timestamp(at.time.0.saturating_add(span)));
         let meta = at.meta(endpoint, BTreeMap::new());
@@ -129,7 +136,7 @@ impl Fleet {
     pub(in crate::fleet) fn spend_token(&mut self, at: At, id: TokenId) -> Answer {
         let mut token = self.token(id).ok_or(Rejection::NoSuchToken(id))?.clone();
         let Grant::Join { left, .. } = &mut token.grant else {
-            return Err(invalid(token.name, "a token to join with".to_owned()));
+            return Err(invalid(token.name, "it is not a join token".to_owned()));
         };
         *left = left.saturating_sub(1);
         let left = *left;

@@ -1,7 +1,7 @@
 //! Hosts: registered by their nodes, silent when nothing was heard of them, in maintenance when an
 //! operator says so.
 //!
-//! Promises: capacity that is lowered is recorded as it is; what is charged above it stays and
+//! Guarantees: capacity that is lowered is recorded as it is; what is charged above it stays and
 //! nothing new is placed there. Does not: touch what runs on a silent host; `availability` does.
 
 use crate::fleet::admit::{invalid, kept_hosts};
@@ -159,7 +159,7 @@ impl Fleet {
         let cluster = self.cluster(host.cluster);
         let kept = cluster.and_then(|cluster| kept_hosts(&cluster.policy.admission));
         if kept.is_some_and(|kept| kept.contains(&id)) {
-            let by = "the cluster's policy, which keeps it for failover".to_owned();
+            let by = "the cluster's policy, which reserves it for failover".to_owned();
             return Err(Rejection::InUse { what, by });
         }
         self.datastores_seen(at, id, &host.facts.datastores, &BTreeMap::new());

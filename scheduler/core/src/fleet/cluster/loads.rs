@@ -1,6 +1,6 @@
 //! Hosts as they enter, change and leave, and what a cluster's hosts have together.
 //!
-//! Promises: sums over a cluster's hosts equal their parts, and where hosts stand follows from their
+//! Guarantees: sums over a cluster's hosts equal their parts, and where hosts stand follows from their
 //! facts and the policies (checked by `invariants`). Does not: touch what is charged; the ledger
 //! does.
 

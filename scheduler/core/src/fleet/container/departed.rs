@@ -1,6 +1,6 @@
 //! How container VMs ended that are gone, kept a short while for those who wait for them.
 //!
-//! Promises: bounded; each is kept five minutes of leader time at most, and the oldest go first
+//! Guarantees: bounded; each is kept five minutes of leader time at most, and the oldest go first
 //! when there are more than [`DEPARTED_MAX`].
 
 use crate::fleet::hash::{self, Sum};

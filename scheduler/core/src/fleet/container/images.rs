@@ -1,6 +1,6 @@
 //! Image records: which endpoint sees which image, under which references, and where its bytes are.
 //!
-//! Promises: a reference leads to one image an endpoint; recording and tagging take it from the image
+//! Guarantees: a reference leads to one image an endpoint; recording and tagging take it from the image
 //! that held it. An image that its endpoint removed stays, unseen, as long as there are container VMs
 //! of it: whoever collects what nobody needs any more asks [`Fleet::needed_images`]. Does not: hold
 //! bytes, nor check that they are there: the node that loaded them said so.

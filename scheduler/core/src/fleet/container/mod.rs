@@ -1,7 +1,7 @@
-//! What clients ask of container VMs: create, start, stop, remove.
+//! Client commands for container VMs: create, start, stop and remove.
 //!
-//! These record intent only. Where a container VM goes comes in later as `Place`, what became of
-//! it as `Observe`. A command of one endpoint never sees another's container VM.
+//! They record only intent. The placement arrives later as `Place`, and the result as `Observe`. A
+//! command of one endpoint never sees another endpoint's container VMs.
 
 pub(super) mod departed;
 pub(super) mod happenings;
@@ -101,14 +101,15 @@ impl Fleet {
             return Err(Rejection::Invalid {
                 what: "disk demand".to_owned(),
                 value: "0".to_owned(),
-                rule: "more than zero".to_owned(),
+                rule: "must be greater than zero".to_owned(),
             });
         }
         if !demand.disks.is_empty() {
             return Err(Rejection::Invalid {
                 what: "number of disks".to_owned(),
                 value: demand.disks.len().to_string(),
-                rule: "none beside the delta; give it volumes".to_owned(),
+                rule: "a container VM has no disks other than its delta disk; use volumes"
+                    .to_owned(),
             });
         }
         self.check_demand(demand)

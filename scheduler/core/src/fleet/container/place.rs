@@ -1,6 +1,6 @@
 //! What the planner decided, checked again on the fleet as it is now.
 //!
-//! Promises: an item is taken whole or refused alone; a taken one breaks no filter at the index
+//! Guarantees: an item is taken whole or refused alone; a taken one breaks no filter at the index
 //! that takes it, and each start gets the epoch after the last. A reservation that a container VM is
 //! made on gives up its room in the step that takes it: the delta's part when the delta is placed,
 //! the rest when it is to run.
@@ -18,7 +18,7 @@ use berth_wire::planted::{self, Bug};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-/// Where one is to run.
+/// The host, epoch and NUMA nodes of a start.
 struct Run {
     host: HostId,
     epoch: Epoch,

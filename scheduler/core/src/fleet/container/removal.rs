@@ -7,7 +7,7 @@
 //!  rm --force of a running ─► Removing { host: where it runs, charge } ── VmExited, Discarded ──► gone
 //! ```
 //!
-//! Promises: what may still run is only ever given up by its host, or once a fence of that is
+//! Guarantees: what may still run is only ever given up by its host, or once a fence of that is
 //! proved; what is merely stored goes to another host when its own falls silent, and waits when none
 //! reaches it.
 

@@ -3,11 +3,12 @@
 //! ```text
 //!  VmExited ── next() ──► Exited { due } ── the fleet's time is there ──► Waiting ──► as any start
 //! ```
-//! Promises: decided at the fact of the end, from facts alone, so that it holds whoever leads; the pause
+//! Guarantees: decided at the fact of the end, from facts alone, so that it holds whoever leads; the pause
 //! is Docker's: 100 ms, doubled up to a minute, and from the beginning after ten seconds that went well.
 //! Where its labels limit restarts and relocations, runs that end are counted host by host until one goes well.
 //! Does not: choose a host. Nor start anything while a roll call goes on.
 
+use crate::fleet::stored_text::stored_text;
 use crate::fleet::{At, Fleet};
 use berth_model::availability::Care;
 use berth_model::container::Ended;
@@ -28,7 +29,7 @@ const NOT_STARTED: i32 = 128;
 /// More than any label allows relocations.
 const FAILED_HOSTS_MAX: usize = 101;
 
-/// How a run ended, as far as its restart policy cares.
+/// The facts about the end of a run that its restart policy needs.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::fleet) struct End {
     pub code: i32,
@@ -150,7 +151,7 @@ impl Fleet {
             if let VmState::Exited { started_at: Some(_), finished_at, .. } = &vm.state {
                 vm.ended_before = Some(*finished_at);
             }
-            let exit = Exit { code: end.code, oom_killed: false, error: refused.to_string() };
+            let exit = Exit { code: end.code, oom_killed: false, error: stored_text(refused) };
             vm.state = VmState::Exited { exit, started_at: None, finished_at: at.time };
         });
     }

@@ -7,7 +7,7 @@
 //! Like volumes they are held while a container VM runs or is to run, so that the first to start wins. A
 //! restart by a client keeps them.
 //!
-//! Promises: no port of one address leads to two; one of all addresses excludes that of each. None
+//! Guarantees: no port of one address leads to two; one of all addresses excludes that of each. None
 //! is one that hosts say to need, nor at an address that none has. Does not: look whether something
 //! else on a host has the port; its switch does, and tries again. Nor speak of ports of a container
 //! VM's own address, see `outer`.
@@ -27,7 +27,7 @@ use std::sync::Arc;
 /// Linux's own for connections that name no port.
 const ANY: (u16, u16) = (32_768, 60_999);
 
-/// What leads to a container VM.
+/// The container VM that a published port forwards to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Published {
     pub container: ContainerId,
@@ -35,7 +35,7 @@ pub struct Published {
     pub at: Option<(ClusterId, PortTarget)>,
 }
 
-/// Why a port is not free.
+/// The owner of a port that is not free.
 #[derive(Clone, Copy)]
 enum Holder {
     Container(ContainerId),

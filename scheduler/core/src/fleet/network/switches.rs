@@ -1,7 +1,7 @@
 //! What hosts tell of themselves for the sake of networks: where their switches are, all their
 //! addresses, and ports that they need. It stands in labels of their facts.
 //!
-//! Promises: what is found here is what the labels say (checked by `invariants`). A switch is known
+//! Guarantees: what is found here is what the labels say (checked by `invariants`). A switch is known
 //! by its key, so no host comes with that of another. Does not: tell switches; `directory` does.
 
 use crate::fleet::Fleet;
@@ -93,8 +93,8 @@ impl Fleet {
         let holder = from.next().filter(|(other, _)| *other == key);
         let Some(holder) = holder.and_then(|(_, holder)| self.host(*holder)) else { return Ok(()) };
         let rule = format!(
-            "its switch has the key of host {}; delete switch.key on one of them, and start that switch \
-             again",
+            "its switch has the same key as host {}; delete switch.key on one of the two hosts \
+             and restart that switch",
             holder.facts.name
         );
         Err(invalid("host", &facts.name, &rule))

@@ -1,6 +1,6 @@
 //! Whether a placement keeps a rule, from counts alone.
 //!
-//! Promises: pure and fleet-free; [`allows`] is [`breaks`] being zero, so what is required and what
+//! Guarantees: pure and fleet-free; [`allows`] is [`breaks`] being zero, so what is required and what
 //! is preferred read the same rule the same way. A break counts pairs where the rule is about
 //! pairs (`Together`, `Apart`, `Away`) and the excess where it is about a number (`AtMost`,
 //! `Spread`).

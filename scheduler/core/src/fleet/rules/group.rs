@@ -1,13 +1,13 @@
 //! How many of those that a rule counts together stand in each bucket.
 //!
-//! Promises: `enter` and `leave` undo each other; an empty group equals a fresh one.
+//! Guarantees: `enter` and `leave` undo each other; an empty group equals a fresh one.
 
 use super::Bucket;
 use imbl::OrdMap;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// The counts of one rule and one value of its `each`.
+/// The counts of one rule for one value of its `each`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Group {
     /// All that the selector matches, in a bucket or in none. One with disks on two datastores

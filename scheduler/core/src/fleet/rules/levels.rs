@@ -1,6 +1,6 @@
 //! Where hosts stand: which buckets there are, and which of them could take anything at all.
 //!
-//! Promises: a bucket is there as long as a host stands in it (or reaches it, for a datastore), and
+//! Guarantees: a bucket is there as long as a host stands in it (or reaches it, for a datastore), and
 //! is open while one of these hosts is. A host is open when it is connected, not in maintenance
 //! and not kept for the loss of another. Kept by the fleet whenever a host or a policy changes;
 //! never stored.
@@ -11,7 +11,7 @@ use imbl::{OrdMap, OrdSet};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Where one host stands.
+/// The buckets that one host is in.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Stand {
     pub cluster: ClusterId,
@@ -59,7 +59,7 @@ pub struct Level {
     members: OrdMap<Bucket, Members>,
 }
 
-/// The hosts that stand in one bucket, or reach one datastore.
+/// The hosts that are in one bucket, or that can reach one datastore.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Members {
     pub hosts: OrdSet<HostId>,

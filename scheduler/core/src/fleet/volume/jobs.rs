@@ -1,13 +1,14 @@
-//! Jobs of volumes: what takes time, one at a time, and what follows it.
+//! Volume jobs: long operations on a volume, one at a time, and their follow-up steps.
 //!
 //! ```text
 //!  StartVolumeJob ─► Going ──────────── Done, Failed ─► ended, kept for people
 //!                      └─► Cancelled ──┘      └─ of a move ─► Clear of what is left over ─► as the move ended
 //! ```
 //!
-//! Promises: whoever does a job may die at any point, and it is done again from here; a disk is charged
-//! wherever files of it may lie. Does not: have anything done, which the leader's replica does; nor look at
-//! a disk: which snapshots it has, nodes tell.
+//! Guarantees: a worker may die at any point, and the job is repeated from the state stored here. A
+//! disk is allocated on every datastore that may hold its files.
+//!
+//! Does not: run jobs (the leader does), or inspect disks (nodes report their snapshots).
 
 use super::check_free;
 use crate::fleet::admit::invalid;
@@ -147,8 +148,8 @@ impl Fleet {
 impl Fleet {
     fn check_work(&self, volume: &Volume, work: &VolumeWork) -> Result<(), Rejection> {
         let Some(place) = volume.datastore() else {
-            let rule =
-                "one that is a disk; the NFS server keeps snapshots and copies of its directories";
+            let rule = "must be a disk volume; use the NFS server for snapshots and copies of an \
+                        NFS volume";
             return Err(invalid("volume", &volume.name, rule));
         };
         match work {
@@ -160,7 +161,8 @@ impl Fleet {
                 }
                 if volume.snapshots.len() >= SNAPSHOTS_MAX {
                     let more = (volume.snapshots.len() + 1).to_string();
-                    let rule = format!("up to {SNAPSHOTS_MAX}; drop one first");
+                    let rule =
+                        format!("at most {SNAPSHOTS_MAX} are allowed; remove a snapshot first");
                     return Err(invalid("number of snapshots", &more, &rule));
                 }
                 let datastore = self.datastore(place).ok_or(Rejection::NoSuchDatastore(place))?;
@@ -189,9 +191,11 @@ impl Fleet {
                 self.check_folder(volume, work)
             }
             VolumeWork::Move { to } => self.check_move(volume, *to),
-            VolumeWork::Clear { .. } => {
-                Err(invalid("job", work.name(), "one to ask for; this follows a move by itself"))
-            }
+            VolumeWork::Clear { .. } => Err(invalid(
+                "job",
+                work.name(),
+                "it cannot be requested; it runs automatically after a move",
+            )),
         }
     }
 
@@ -199,7 +203,7 @@ impl Fleet {
         self.check_writable(volume)?;
         let datastore = self.datastore(to).ok_or(Rejection::NoSuchDatastore(to))?;
         if volume.datastore() == Some(to) {
-            let rule = "another than the one that the volume lies on";
+            let rule = "the volume is already on it";
             return Err(invalid("datastore", &datastore.name, rule));
         }
         self.check_takes_disks(to, volume.charge())?;
@@ -212,7 +216,8 @@ impl Fleet {
                 Err(in_use(
                     volume,
                     format!(
-                        "container VM {holder}; its snapshots {names} move only while nobody has it"
+                        "container VM {holder}; its snapshots {names} can be moved only while the \
+                         volume is not attached"
                     ),
                 ))
             }
@@ -240,7 +245,7 @@ impl Fleet {
     fn check_writable(&self, volume: &Volume) -> Result<(), Rejection> {
         match self.volume_holders(volume.id).next() {
             Some((reader, false)) => {
-                let by = format!("container VM {}, which only reads it", reader.name);
+                let by = format!("container VM {}, which mounts it read-only", reader.name);
                 Err(in_use(volume, by))
             }
             Some((_, true)) | None => Ok(()),
@@ -382,7 +387,11 @@ fn check_snapshot(volume: &Volume, name: &str) -> Result<(), Rejection> {
     if has_snapshot(volume, name) {
         return Ok(());
     }
-    Err(invalid("snapshot", name, &format!("one that volume {} has", volume.name)))
+    Err(invalid(
+        "snapshot",
+        name,
+        &format!("volume {} has no snapshot with that name", volume.name),
+    ))
 }
 
 /// The backup store that a job needs, and the volume whose backups it is about.
@@ -409,7 +418,8 @@ fn check_backup(store: &str, backup: &str) -> Result<(), Rejection> {
     if is_name(store) && parts.is_some_and(|(volume, name)| is_name(volume) && is_name(name)) {
         return Ok(());
     }
-    let rule = "`volume/name` in a backup store, each of letters, digits, `_`, `.` and `-`";
+    let rule = "must be `volume/name` in a backup store; each part may contain letters, digits, \
+                `_`, `.` and `-`";
     Err(invalid("backup", &format!("{store}: {backup}"), rule))
 }
 

@@ -1,7 +1,7 @@
 //! One shape's keys over all hosts, kept as hosts and datastores change, and a bounded table of
 //! such.
 //!
-//! Promises: after [`Class::refresh`] the key of each leaf is what [`Shape::key`] says now; the work
+//! Guarantees: after [`Class::refresh`] the key of each leaf is what [`Shape::key`] says now; the work
 //! is as much as changed since the last time. Does not: follow changes that nobody asks about.
 
 use super::dense::Dense;
@@ -20,6 +20,7 @@ const RUN: usize = 32;
 /// Shapes that are remembered at once.
 const CLASSES_MAX: usize = 256;
 
+/// The keys of one shape for all hosts.
 #[derive(Clone, Debug)]
 pub struct Class {
     pub shape: Shape,
@@ -170,7 +171,7 @@ impl Class {
     }
 }
 
-/// Classes by shape; the one that was not asked for longest goes first.
+/// Classes by shape. The least recently used is evicted first.
 #[derive(Clone, Debug, Default)]
 pub struct Classes {
     all: Vec<Class>,

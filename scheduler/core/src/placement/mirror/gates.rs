@@ -1,6 +1,6 @@
 //! What depends on sums that are not a host's: quotas, and shares that clusters keep.
 //!
-//! Both refuse for all hosts of a cluster alike, but for what the hypervisor costs on each. Promises:
+//! Both refuse for all hosts of a cluster alike, but for what the hypervisor costs on each. Guarantees:
 //! as the filters say, with every ticket counted. Does not: know restart plans, see `keeping`.
 
 use super::Mirror;

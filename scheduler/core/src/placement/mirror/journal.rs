@@ -1,6 +1,6 @@
 //! Which numbers changed, in order, so that each reader can catch up from where it was.
 //!
-//! Promises: bounded; a reader that lags too far behind is told to start anew. Does not: say what
+//! Guarantees: bounded; a reader that lags too far behind is told to start anew. Does not: say what
 //! changed.
 
 #[derive(Clone, Debug, Default)]

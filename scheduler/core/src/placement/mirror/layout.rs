@@ -4,7 +4,7 @@
 //! at few blocks of the tree. Domains of a block's size or more begin with a block of their own;
 //! the leaves left over between them hold no host.
 //!
-//! Promises: leaves with hosts are in the order of `score::host_order`. Does not: change; a fleet
+//! Guarantees: leaves with hosts are in the order of `score::host_order`. Does not: change; a fleet
 //! whose hosts, domains or clusters changed gets a new layout.
 
 use super::tree::BLOCK;
@@ -20,6 +20,7 @@ pub const NONE: u32 = u32::MAX;
 /// Of a block whose leaves are in several buckets.
 pub const MIXED: u32 = u32::MAX - 1;
 
+/// Maps hosts to leaves.
 #[derive(Clone, Debug, Default)]
 pub struct Layout {
     /// By leaf.

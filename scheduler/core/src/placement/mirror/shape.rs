@@ -1,7 +1,7 @@
 //! Everything of a request that decides whether and how well a host suits it, apart from what the
 //! counts of rules, quotas and pins to few hosts say.
 //!
-//! Requests of one shape share a class and its tree. Promises: [`Shape::key`] says of a host what
+//! Requests of one shape share a class and its tree. Guarantees: [`Shape::key`] says of a host what
 //! the filters and the score say of it, these exceptions apart. Does not: borrow from the request,
 //! so that a class outlives it.
 
@@ -25,6 +25,7 @@ pub const HOLDS: u8 = 2;
 /// The delta lies there.
 pub const IS: u8 = 4;
 
+/// The properties of a request that determine its key on each host.
 #[derive(Clone, Debug)]
 pub struct Shape {
     pub cpu: MilliCpus,

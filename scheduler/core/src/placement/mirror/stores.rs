@@ -1,6 +1,6 @@
 //! For creates: which datastore, by how many hosts could take the container VM from there.
 //!
-//! Promises: counts and keys are right after each refresh; asking is looking at the root of a tree.
+//! Guarantees: counts and keys are right after each refresh; asking is looking at the root of a tree.
 //! Does not: handle requests with several disks or rules that count on datastores; those are asked
 //! the plain way.
 

@@ -6,7 +6,7 @@
 //! about seventy numbers. A tournament tree with a fan-out that fits the cache line instead of two
 //! (Knuth, TAOCP vol. 3, 5.4.1, has the binary one).
 //!
-//! Promises: [`Tree::least`] is the leftmost leaf of the least key; [`Tree::search`] the same among
+//! Guarantees: [`Tree::least`] is the leftmost leaf of the least key; [`Tree::search`] the same among
 //! leaves that a test admits, exact with any test, by branch and bound. Does not: know what a key
 //! means, but that `REFUSED` is no answer.
 
@@ -20,6 +20,7 @@ pub const REFUSED: u64 = u64::MAX;
 pub const BLOCK: usize = 16;
 const SUPER: usize = BLOCK * BLOCK;
 
+/// A tournament tree that finds the smallest key.
 #[derive(Clone, Debug, Default)]
 pub struct Tree {
     keys: Vec<u64>,
@@ -30,7 +31,7 @@ pub struct Tree {
     is_dirty: Vec<bool>,
 }
 
-/// What a search asks beside the key.
+/// An additional check that a search applies to blocks and leaves.
 pub trait Test {
     /// The least penalty of any leaf of the block; `None` if all are refused.
     fn block(&mut self, block: usize) -> Option<u32>;

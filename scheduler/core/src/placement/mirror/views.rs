@@ -1,7 +1,7 @@
 //! The counts of rules as the mirror sees them: the fleet's and what tickets added, numbered as the
 //! layout numbers buckets.
 //!
-//! Promises: a view equals the fleet's group with every ticket of the group entered. Does not: keep
+//! Guarantees: a view equals the fleet's group with every ticket of the group entered. Does not: keep
 //! views that nobody asks for; beyond a bound all are forgotten and made again on demand.
 
 use super::layout::Layout;
@@ -14,6 +14,7 @@ use std::collections::BTreeMap;
 /// Views that are kept at once.
 const VIEWS_MAX: usize = 4096;
 
+/// The counts of one rule group, including tickets.
 #[derive(Clone, Debug)]
 pub struct View {
     pub group: Group,
@@ -23,6 +24,7 @@ pub struct View {
     pub peers: Vec<u32>,
 }
 
+/// The cached views.
 #[derive(Clone, Debug, Default)]
 pub struct Views {
     by_key: BTreeMap<GroupKey, View>,

@@ -1,5 +1,8 @@
-//! Fences: runs on a host that is silent, or has lost their datastore, are ordered to end, and are taken to have once
-//! there is a proof. And leftovers: deltas that were replaced or copied, until a host has deleted them.
+//! Fences and orphaned disks.
+//!
+//! Runs on a host that is unresponsive or has lost their datastore are ordered to end, and count as
+//! ended once there is a proof. A delta disk that was replaced or copied is tracked as orphaned
+//! until a host has deleted it.
 
 use super::incidents::note;
 use super::put;
@@ -131,10 +134,14 @@ impl Fleet {
     pub(in crate::fleet) fn declare_dead(&mut self, at: At, number: u64, proof: Proof) -> Answer {
         let incident = self.silence(number)?;
         if !matches!(proof, Proof::Command | Proof::Operator) {
-            return Err(invalid("proof that a host is off", proof.name(), "command or operator"));
+            return Err(invalid(
+                "proof that a host is off",
+                proof.name(),
+                "must be command or operator",
+            ));
         }
         if incident.finding == Finding::DatastoreLost {
-            return Err(invalid("incident", &number.to_string(), "one whose host is silent"));
+            return Err(invalid("incident", &number.to_string(), "its host must be unresponsive"));
         }
         let host = incident.host;
         if [Some(proof), Some(Proof::Operator)].contains(&incident.off) {

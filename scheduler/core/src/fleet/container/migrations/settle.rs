@@ -1,7 +1,8 @@
 //! How migrations end: by what their nodes tell, by what becomes of their container VMs, by a restore.
 //!
-//! Promises: a fact is harmless twice, late, and from any third host. Whatever ends a migration frees its room.
+//! Guarantees: a fact is harmless twice, late, and from any third host. Whatever ends a migration frees its room.
 
+use crate::fleet::stored_text::stored_text;
 use crate::fleet::admit::invalid;
 use crate::fleet::{At, Fleet};
 use berth_model::change::{Answer, Change};
@@ -187,7 +188,7 @@ impl Fleet {
         let total_ms = at.time.0.saturating_sub(migration.since.0);
         let outcome = match self.start_on(at, id, migration.to) {
             Ok(()) => Outcome::Moved(MigrationCost { total_ms, ..MigrationCost::default() }),
-            Err(refused) => Outcome::Failed { why: refused.to_string() },
+            Err(refused) => Outcome::Failed { why: stored_text(&refused) },
         };
         self.file(at, migration, outcome);
     }

@@ -1,0 +1,121 @@
+//! The text of a rejection as apply stores it: in the exit of a failed restart, and in the outcome of
+//! a failed cold migration.
+//!
+//! These texts are part of the state hash, so replicas of different releases must compute the same
+//! bytes. They are therefore frozen, while the `Display` texts may be reworded.
+
+use berth_model::{Refusal, Rejection};
+
+#[expect(clippy::wildcard_enum_match_arm, reason = "the tests pin the other texts that are stored")]
+pub(super) fn stored_text(rejection: &Rejection) -> String {
+    match rejection {
+        Rejection::NotWaiting(id) => {
+            format!("container VM {id} is not waiting for a place any more")
+        }
+        Rejection::NotPlaced(id) => {
+            format!("container VM {id} has no datastore yet; start it once it is created")
+        }
+        Rejection::StaleEpoch { held, offered } => {
+            format!("epoch {offered} is not the one after {held}")
+        }
+        Rejection::HostRefuses { host, refusal } => {
+            format!("host {host} will not do any more: {}", refusal_text(refusal))
+        }
+        Rejection::DatastoreRefuses(refusal) => {
+            format!("the datastore will not do any more: {}", refusal_text(refusal))
+        }
+        Rejection::QuotaExceeded { what, limit, used, needed } => format!(
+            "the endpoint's quota of {} would be exceeded: {} in use, {} more asked for; remove \
+             something or raise the quota",
+            what.limit(*limit),
+            what.amount(*used),
+            what.amount(*needed)
+        ),
+        Rejection::Overtaken { cluster } => format!(
+            "something else was placed in {cluster} meanwhile, which keeps room for the loss of \
+             hosts; ask again"
+        ),
+        Rejection::VolumeHeld { volume, holder } => format!(
+            "volume {volume} is held by container {holder}, and one container at a time writes a \
+             volume; stop that one first, or mount the volume read-only in both"
+        ),
+        Rejection::VolumeBusy { volume, work } => format!(
+            "volume {volume} is busy: its {work} goes on; wait for it, or end it with `berth volume \
+             cancel {volume}`"
+        ),
+        Rejection::AddressTaken { address, network, holder } => format!(
+            "Address already in use: {address} on network {network} is that of container {holder}"
+        ),
+        Rejection::NetworkFull { network, range } => format!(
+            "no available IPv4 addresses on network {network}: all of {range} are held, also by \
+             containers that are down; remove containers, or make a larger network"
+        ),
+        other => other.to_string(),
+    }
+}
+
+fn refusal_text(refusal: &Refusal) -> String {
+    match refusal {
+        Refusal::Silent => "its node is silent".to_owned(),
+        Refusal::Maintenance => "it is in maintenance".to_owned(),
+        Refusal::OtherCluster => "it is in another cluster".to_owned(),
+        Refusal::OtherHost => "another host is asked for".to_owned(),
+        Refusal::CpuShort { needed, free } => format!("{needed} needed, {free} free"),
+        Refusal::MemoryShort { needed, free } => {
+            format!("{} of memory needed, {free} free", needed.rounded_up())
+        }
+        Refusal::DiskShort { needed, free, .. } => {
+            format!("{} of disk needed, {free} free", needed.rounded_up())
+        }
+        Refusal::DatastoreUnreachable { datastore } => format!("it does not reach {datastore}"),
+        Refusal::NoDatastore => "it reaches no datastore".to_owned(),
+        Refusal::ImageUnreachable => "it reaches no datastore that holds the image".to_owned(),
+        Refusal::LabelMissing { name, value } => format!("it has no label {name}={value}"),
+        Refusal::RuleBroken { name, kind, .. } => format!("rule {name} ({kind}) would be broken"),
+        Refusal::ReservationShort { needed, free } => {
+            format!("{} of reserved memory needed, {free} not reserved yet", needed.rounded_up())
+        }
+        Refusal::ResourceShort { name, needed, free } => {
+            format!("{needed} of {name} needed, {free} free")
+        }
+        Refusal::NumaShort { needed, fitting } => {
+            format!("{needed} NUMA nodes with enough left needed, {fitting} there")
+        }
+        Refusal::NoShares => "its node cannot weigh container VMs (no cgroups)".to_owned(),
+        Refusal::NetworkUnreachable { network } => format!("it does not reach {network}"),
+        Refusal::NoSuchDatastore { disk } => {
+            format!("it reaches no datastore that suits the {disk} disk")
+        }
+        Refusal::QuotaExceeded { what, limit, used, needed } => {
+            let [used, needed] = [used, needed].map(|amount| what.amount(*amount));
+            format!("the endpoint may hold {}: {used} held, {needed} asked for", what.limit(*limit))
+        }
+        Refusal::FailoverHost => "it is kept for the loss of another host".to_owned(),
+        Refusal::FailoverShort { kept, .. } => kept.to_string(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fleet::testing::*;
+    use berth_model::{Epoch, VolumeId};
+
+    #[test]
+    fn stored_texts_are_those_of_the_released_builds() {
+        let name = || "a".to_owned();
+        let rejections = [
+            Rejection::VolumeHeld { volume: name(), holder: name() },
+            Rejection::HostRefuses { host: host_id(1), refusal: Refusal::Maintenance },
+            Rejection::StaleEpoch { held: Epoch(1), offered: Epoch(3) },
+            Rejection::NoSuchContainer(vm_id(1)),
+            Rejection::NoSuchHost(host_id(1)),
+            Rejection::NoSuchVolume(VolumeId::from_bytes([1; 16])),
+            Rejection::NoSuchNetwork(name()),
+            Rejection::PortTaken { port: name(), holder: name() },
+            Rejection::Invalid { what: name(), value: name(), rule: name() },
+        ];
+        let texts: Vec<_> = rejections.iter().map(stored_text).collect();
+        expect_test::expect![[""]].assert_eq(&texts.join("\n"));
+    }
+}
